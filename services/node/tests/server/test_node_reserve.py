@@ -1,6 +1,7 @@
 """A server whose memory is full refuses strangers first, and says whom the operator could erase."""
 
 import re
+from datetime import UTC, datetime
 
 import pytest
 
@@ -8,6 +9,7 @@ from tallymark import (
     AggType,
     Allowance,
     AsyncClient,
+    Cap,
     DimensionFilter,
     Draw,
     Event,
@@ -19,12 +21,15 @@ from tallymark import (
 from tallymark_protocol.definitions.features import grant_event
 from tallymark_protocol.messages import AccountNumbers, AccountNumbersResult
 
+from ..bucket.backed_up_servers import until
+from ..storage.test_node_move import verified
 from . import test_node_capacity
 from .test_node_capacity import FULL, KNOWN, long_members
 
 pytestmark = pytest.mark.ci
 
 site = test_node_capacity.site
+MAY = datetime(2041, 5, 1, tzinfo=UTC), datetime(2041, 6, 1, tzinfo=UTC)
 
 
 def member(account, name):
@@ -149,3 +154,49 @@ async def test_the_status_says_full_for_as_long_as_the_store_refuses(site):
 async def test_a_call_that_no_frame_can_carry_is_an_invalid_request(site):
     with pytest.raises(InvalidRequestError, match="at most 4,194,304 are allowed"):
         await site.client.spend("acme", "ai", filters={"member": [f"{n:01000}" for n in range(5_000)]})
+
+
+async def test_an_erasure_frees_the_accounts_sets_and_keeps_their_sizes(site):
+    client, number = site.client, 8
+    assert (await client.ingest_columns("users", account_ids=number, values=list(range(140_000)))).ok
+    await site.fill(0.95)
+    assert await site.reasons(Event("newco", "tokens", 1, properties=KNOWN)) == [FULL]
+    assert (await client.accounts.erase(number, wait=60)).is_finished
+    await until(lambda: site.watch.capacity().memory.kinds["sets"] < 1_000)
+    await site.watch.check()
+    assert await site.reasons(Event("newco", "tokens", 1, properties=KNOWN)) == [None]
+    assert (await client.ingest([Event(7, "users", 1), Event(7, "users", 2)])).ok
+    for _ in range(2):
+        totals = [await site.client.query(one, "users", MAY) for one in (number, 7)]
+        assert [one.total for one in totals] == [140_000, 2]
+        await site.stop()
+        await verified(site.folder)
+        await site.start()
+
+
+@pytest.mark.parametrize("pays", [False, True])
+async def test_one_account_doesnt_use_up_the_reserve_with_the_members_of_a_cap(site, pays):
+    client = site.client
+    await client.metrics.create(MetricSchema(code="hits"))
+    caps = [Cap("daily", 100, "day", per="user")]
+    await client.features.create(Feature("api", [Draw("hits")], Allowance(10**9), caps=caps))
+    await with_ballast(site)
+    for account in ("pro", "greedy" if pays else "pro"):
+        await client.subscribe(account, "pro")
+    await client.ingest([Event(one, "hits", properties={"user": "ann"}) for one in ("greedy", "acme")])
+    await site.fill(0.91)
+    for first in range(0, 20_000, 100):
+        events = [
+            Event("greedy", "hits", properties={"user": f"user {n}"}) for n in range(first, first + 100)
+        ]
+        reasons = await site.reasons(*events)
+        await site.watch.check()
+        if set(reasons) == {FULL}:
+            break
+    memory = site.watch.capacity().memory
+    assert 1 <= memory.used_bytes / memory.limit_bytes < 1.08
+    others = [
+        Event(one, "hits", properties={"user": user}) for one, user in [("greedy", "ann"), ("acme", "bob")]
+    ]
+    assert await site.reasons(*others, member("pro", "colleague")) == [None] * 3
+    assert await client.subscribe("newco", "pro")

@@ -4,7 +4,8 @@ Only unspillable state counts, because all other state is spilled to make space.
 
     80 %     a warning, and new dimension values are rationed by account (`value_room`)
     90 %     new accounts and new dimension values are refused, except those of accounts that pay
-    100 %    also new values of sets, if the sets take a tenth of the limit
+    100 %    also new values of sets, if the sets take a tenth of the limit; and new counts of caps and new
+             combinations, of an account that holds a twentieth of the limit
     110 %    the reserve is gone: accounts that pay are refused too
     120 %    also new combinations of known values, if dimension values take a tenth of the limit
 
@@ -36,6 +37,7 @@ SETS_DAYS: Final = MONTH_NS_MAX // DAY_NS  # long enough to include the end of a
 # refusal, the kind of state that it limits, and the fraction of the memory limit at which it begins.
 _LAST_RESORTS: Final = ((Refused.SET_VALUES, "sets", 1.0), (Refused.COMBINATIONS, "dimension_values", 1.2))
 _KIND_FRACTION: Final = 0.1  # a last resort applies only if its kind of state uses this part of the limit
+_LARGE_FRACTION: Final = 0.05  # of the limit: an account that holds so much could use up the reserve
 _NAMED_FRACTION: Final = 0.001  # of the limit: a warning names no account that holds less
 _UNLIMITED_BYTES: Final = 2**60
 _HYSTERESIS: Final = 0.95  # a refusal ends below this fraction of its threshold, to avoid flapping
@@ -122,6 +124,17 @@ def decide_refusals(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
         ):
             refused |= refusal
     return refused
+
+
+def large_accounts(use: MemoryUse, limits: Limits, held: Iterable[tuple[int, int]]) -> list[int]:
+    """Return the accounts that must not go on growing, once half of the reserve is gone.
+
+    `held` has the accounts that hold the most, with their bytes.
+    """
+    half = (REFUSAL_FRACTION + limits.reserve_fraction) / 2
+    if all(size < bound for size, bound in _bounded_sizes(use, limits, half)):
+        return []
+    return [account for account, size in held if size >= _LARGE_FRACTION * (limits.in_force or 0)]
 
 
 def capacity_warnings(

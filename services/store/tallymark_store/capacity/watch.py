@@ -39,6 +39,7 @@ MEMORY_POLL_S: Final = 0.25
 DISK_POLL_S: Final = 60.0
 _MEASURE_TIMEOUT_S: Final = 0.5
 _COUNT_INTERVAL_NS: Final = 5 * 10**9  # the longest time between two counts of a busy store's memory
+_KEPT_ACCOUNTS: Final = 32  # of those that hold the most; more than can be large
 _NAMED_ACCOUNTS: Final = 3  # in a warning
 _SEARCH_DIVISOR: Final = 50  # they are searched again when the state has changed by this part of the limit
 _EVENT_BYTES_MAX: Final = 4_096  # the most unspillable memory that one event can add
@@ -181,6 +182,9 @@ class CapacityWatch:
         self.refused = rules.decide_refusals(use, self._memory_limits(), self.refused)
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the refusal, and saves `has_fitted`
+        elif self.refused and not self._disk_lock.locked() and self._is_search_due(use):
+            self._spawn(self.check())
+        self._set_large_accounts(use)
         free, rationed = rules.room_for_values(use, self._memory_limits())
         self._room.update(
             self.refused,
@@ -198,6 +202,10 @@ class CapacityWatch:
                 self._spawn(self._load_known_accounts(partition, partition.restrictions))
             if partition.restrictions is not None:
                 partition.restrictions.has_reserve = Refused.PAYERS not in self.refused
+
+    def _set_large_accounts(self, use: MemoryUse) -> None:
+        held = [(account, size) for _, account, size in self._largest]
+        self._room.large_accounts = rules.large_accounts(use, self._memory_limits(), held)
 
     async def _load_known_accounts(self, partition: Partition, restrictions: Restrictions) -> None:
         try:
@@ -235,18 +243,25 @@ class CapacityWatch:
 
     async def _find_largest_accounts(self) -> None:
         """Search for the accounts that hold the most, if memory is nearly full and has changed."""
-        size, limit = self._count_memory().unspillable_bytes, self._memory_limits().in_force
+        use = self._count_memory()
+        size, limit = use.unspillable_bytes, self._memory_limits().in_force
         if limit is None or (size < WARNING_FRACTION * limit and not self.refused):
             self._largest, self._searched_at_bytes = [], 0
-        elif abs(size - self._searched_at_bytes) >= limit // _SEARCH_DIVISOR:
+        elif self._is_search_due(use):
             found = Counter[tuple[int, int]]()
             for number, partition in list(self._store.partitions.items()):
                 with contextlib.suppress(UnavailableError):
                     if partition.error is None:
                         own = await largest_accounts(self._store, partition, self._ports.offload)
                         found.update({(number, account): held for account, held in own.items()})
-            self._largest = [(*key, held) for key, held in found.most_common(_NAMED_ACCOUNTS)]
+            self._largest = [(*key, held) for key, held in found.most_common(_KEPT_ACCOUNTS)]
             self._searched_at_bytes = size
+        self._set_large_accounts(use)
+
+    def _is_search_due(self, use: MemoryUse) -> bool:
+        limit = self._memory_limits().in_force
+        change = abs(use.unspillable_bytes - self._searched_at_bytes)
+        return limit is not None and change >= limit // _SEARCH_DIVISOR
 
     def _largest_accounts(self, *, with_names: bool) -> list[tuple[str, int]]:
         found = []
@@ -255,7 +270,7 @@ class CapacityWatch:
             if partition is not None and partition.judged.erased.offset_of(account) < 0:
                 name = partition.judged.names.name_of(account) if with_names else ""
                 found.append((repr(name) if name else str(account), size))
-        return found
+        return found[:_NAMED_ACCOUNTS]
 
     async def check_if_due(self) -> None:
         """Run `check` if today has no sample yet."""

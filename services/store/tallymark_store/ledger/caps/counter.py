@@ -298,15 +298,18 @@ class Caps:
         now_ns: int,
         sizes: Ints,
         keys: npt.NDArray[np.uint64],
+        *,
+        with_short: bool = False,
     ) -> None:
         """Add to `sizes` and `keys` the bytes and hashes of each event's long values that have no count yet.
 
-        `feature_indexes` has the feature of each of the payload's metrics, or -1.
+        `feature_indexes` has the feature of each of the payload's metrics, or -1. `with_short` adds
+        short values too.
         """
         if now_ns < self._assigned_ns:
             self._rebuild_rules()
         capped = np.array([one if one in self.feature_indexes else -1 for one in feature_indexes], np.int64)
-        done, short = 0, limits.CAP_SHORT_VALUE_BYTES
+        done, short = 0, 0 if with_short else limits.CAP_SHORT_VALUE_BYTES
         while (
             done := core.find_uncounted_values(
                 data,

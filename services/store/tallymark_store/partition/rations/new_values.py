@@ -118,13 +118,12 @@ class NewValues:
         if is_small and not reserves:
             return None
         append_ns = judged.stamp(now_ns)
-        sizes, keys = self._find(fold, judged, payload, derived, append_ns)
-        cap_sizes = np.zeros_like(sizes)
-        if ledger.sync_metrics(judged.schemas) and ledger.caps is not None:
-            draws = map(ledger.current_draw, slots.tolist())
-            features = [-1 if one is None else one.feature_index for one in draws]
-            ledger.caps.add_uncounted_values(data, columns, features, append_ns, cap_sizes, keys)
-            sizes += cap_sizes
+        sizes, cap_sizes, keys = self._find(fold, judged, payload, derived, append_ns, is_strict=False)
+        if room.large_accounts:
+            is_large = np.isin(account_numbers(data, columns), np.array(room.large_accounts, np.uint64))
+            if is_large.any():
+                strict = self._find(fold, judged, payload, derived, append_ns, is_strict=True)
+                sizes[is_large], cap_sizes[is_large], keys[is_large] = (one[is_large] for one in strict)
         if not reserves and not sizes.any():
             return None
         self._follow_fold(fold, judged)
@@ -208,9 +207,11 @@ class NewValues:
         payload: tuple[Bytes, Ints, Ints],
         derived: Sequence[tuple[int, str]],
         append_ns: int,
-    ) -> tuple[Ints, Words]:
-        """Return for each event the bytes of the values that the fold lacks, and a hash of them."""
-        (data, columns, slots), schemas = payload, judged.schemas
+        *,
+        is_strict: bool,
+    ) -> tuple[Ints, Ints, Words]:
+        """Return an `Admission`'s `sizes`, `cap_sizes` and `keys`. `is_strict`: as for large accounts."""
+        (data, columns, slots), schemas, ledger = payload, judged.schemas, judged.ledger
         rated = self._rated.of(judged.ledger, schemas)
         self._refresh_slot_arrays(schemas)
         keys = np.zeros(int(columns[C_EVENTS]), np.uint64)
@@ -228,7 +229,7 @@ class NewValues:
                 fold.dimensions.arrays.native,
                 rated.arrays.native,
                 fold.state.arrays.native,
-                Refused.COMBINATIONS in self.room.refused,
+                is_strict or Refused.COMBINATIONS in self.room.refused,
                 Refused.SET_VALUES in self.room.refused,
                 _VALUE_BYTES,
                 found,
@@ -244,7 +245,14 @@ class NewValues:
             sizes = np.minimum(sizes, sizes_in(np.where(parents >= 0, parents, value_slots)))
         for metric_index, code in derived:
             sizes += sizes_in(np.where(np.arange(len(slots)) == metric_index, schemas.slot_of(code), -1))
-        return sizes, keys
+        cap_sizes = np.zeros_like(sizes)
+        if ledger.sync_metrics(schemas) and ledger.caps is not None:
+            draws = map(ledger.current_draw, slots.tolist())
+            features = [-1 if one is None else one.feature_index for one in draws]
+            ledger.caps.add_uncounted_values(
+                data, columns, features, append_ns, cap_sizes, keys, with_short=is_strict
+            )
+        return sizes + cap_sizes, cap_sizes, keys
 
     def _refresh_slot_arrays(self, schemas: SchemaTable) -> None:
         if self._changes == schemas.changes:

@@ -13,6 +13,7 @@ and an account with a large overdraft gets no further reservations.
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
@@ -31,11 +32,13 @@ class ValueRoom:
 
     Attributes:
         refused: what the store refuses of all accounts.
+        large_accounts: for these, each new count of a cap and each new combination is a new value.
         unchecked_bytes: a payload with fewer bytes of properties is too small to matter, and isn't checked.
     """
 
     def __init__(self) -> None:
         self.refused = NOTHING
+        self.large_accounts: Sequence[int] = ()
         self.unchecked_bytes = sys.maxsize
         self._free_bytes = 0  # until the store is full
         self._rationed_bytes = 0  # the last part of the room
