@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime as dt
+import gc
 import json
 import urllib.error
 import urllib.request
@@ -519,3 +520,21 @@ async def test_an_upgrade_refuses_nothing_when_the_sets_fill_as_in_every_month(s
     await site.client.advance_clock(days=36)
     await site.fill(0.95)
     assert await site.reasons(Event(9, "users", 1)) == [FULL]
+
+
+async def test_reading_bills_leaves_nothing_for_the_garbage_collector(site):
+    """A server's full collections are rare, so pages in reference cycles would add up to its whole memory."""
+    await site.client.advance_clock(hours=7)
+    await site.client.subscribe("acme", "pro")
+    await site.client.ingest(Event("acme", "tokens", 1, properties=KNOWN))
+    await site.client.advance_clock(months=2)
+    gc.collect()
+    gc.set_debug(gc.DEBUG_SAVEALL)
+    try:
+        assert (await site.client.close_bills("2041-06")).closed
+        gc.collect()
+        modules = {type(one).__module__ for one in gc.garbage}
+    finally:
+        gc.set_debug(0)
+        gc.garbage.clear()
+    assert not {one for one in modules if one.startswith("tallymark_store.queries")}

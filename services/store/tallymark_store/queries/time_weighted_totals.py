@@ -239,9 +239,8 @@ class TimeWeightedTotals:
         self._fold = binder.fold
         self._accounts = accounts
         self._on_damage = on_damage
-        self._cached_unit: Callable[[int, int, int, int], tuple[int, int]] = functools.lru_cache(1_024)(
-            self._time_unit_length
-        )
+        # A cached method would be a reference cycle, which keeps a page's scans until a full collection.
+        self._cached_unit = functools.lru_cache(1_024)(functools.partial(_time_unit_length, binder.fold))
 
     def plan(self, request: StoreTotals, account: int, now_ns: int) -> SteppedRead[TotalsResult]:
         """Read the cells that the request needs, and prepare scans of raw events for the rest.
@@ -376,16 +375,17 @@ class TimeWeightedTotals:
         stats = Stats(events, int128.to_bytes(total), alert_flags=flags, held=held.text)
         return stats, start_ns, end_ns, sorted(names)
 
-    def _time_unit_length(self, slot: int, _version: int, start_ns: int, end_ns: int) -> tuple[int, int]:
-        """Return the length of a metric's time unit at a period's start, and until when that length holds.
 
-        The length is 0 for a metric without a time unit.
-        """
-        record = self._fold.schemas.record(slot)
-        unit, end_ns = record.schema.time_unit, min(end_ns, start_ns + _YEAR_NS)
-        (_, unit_ns), *later = unit_runs(unit, record.zone, max(start_ns, 0), end_ns)
-        is_fixed = unit is None or not unit.startswith("calendar")
-        return 0 if unit is None else unit_ns, TIME_END_NS if is_fixed else later[0][0] if later else end_ns
+def _time_unit_length(fold: Fold, slot: int, _version: int, start_ns: int, end_ns: int) -> tuple[int, int]:
+    """Return the length of a metric's time unit at a period's start, and until when that length holds.
+
+    The length is 0 for a metric without a time unit.
+    """
+    record = fold.schemas.record(slot)
+    unit, end_ns = record.schema.time_unit, min(end_ns, start_ns + _YEAR_NS)
+    (_, unit_ns), *later = unit_runs(unit, record.zone, max(start_ns, 0), end_ns)
+    is_fixed = unit is None or not unit.startswith("calendar")
+    return 0 if unit is None else unit_ns, TIME_END_NS if is_fixed else later[0][0] if later else end_ns
 
 
 def _changes_by_group(rows: Iterable[Row]) -> dict[GroupKey, dict[int, Changes]]:
