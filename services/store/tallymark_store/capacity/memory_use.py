@@ -47,7 +47,6 @@ _PAGE_BYTES: Final = 200  # the overhead of one page of closed bills
 _ADJUSTMENT_BYTES: Final = 900
 _CORRECTION_BYTES: Final = 2_000  # the overhead of one correction, excluding its arrays
 _ENTRY_BYTES: Final = 250  # a dictionary entry with a small object
-_NUMBER_ENTRY_BYTES: Final = 120  # a dictionary entry with an integer
 _DEFINITION_BYTES: Final = 2_000  # one version of a metric, a feature or a plan
 _ARCHIVE_FILE_BYTES: Final = 700
 
@@ -136,7 +135,7 @@ def _bill_bytes_by_kind(fold: Fold) -> dict[str, int]:
         "closed_bills": sum(len(page.data) + len(page.texts) + _PAGE_BYTES for page in bills.closed.pages)
         + sum(entries.nbytes for entries in bills.closed.entries.values())
         + len(bills.closed.spans)
-        + _NUMBER_ENTRY_BYTES * len(bills.closed.ends)
+        + bills.closed.ends.memory_bytes
         + _ENTRY_BYTES * sum(map(len, bills.closed.closings.values())),
         "corrections": _ADJUSTMENT_BYTES * len(corrections.adjustments)
         + _CORRECTION_BYTES * len(corrections.by_name)

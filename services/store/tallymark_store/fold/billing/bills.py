@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from tallymark_protocol.limits import MONTH_NS_MAX
+from tallymark_protocol.limits import ACCOUNT_ID_MAX, MONTH_NS_MAX
 from tallymark_protocol.messages import (
     AdjustmentDetails,
     BillsAdjust,
@@ -31,6 +31,7 @@ from tallymark_store.fold.billing.legacy_pages import ENTRY
 from tallymark_store.fold.billing.review_flags import ReviewFlags
 from tallymark_store.fold.billing.stale_levels import StaleLevels
 from tallymark_store.fold.month_records import MonthRecords
+from tallymark_store.fold.tables.account_maps import AccountMap
 
 T = TypeVar("T")
 
@@ -181,7 +182,7 @@ class Bills(msgspec.Struct):
 
         levels = self.levels
         return Bills(
-            self.closed.subset(is_own, own(self.closed.ends)),
+            self.closed.subset(is_own),
             msgspec.structs.replace(self.flags, accounts=own(self.flags.accounts), ends=own(self.flags.ends)),
             named(self.details),
             named(self.settled),
@@ -201,12 +202,12 @@ class Bills(msgspec.Struct):
             fields["differences"] = {name: stored_form(lines) for name, lines in self.differences.items()}
         fields["closed"] = _fields_to_encode(self.closed, ("spans", "ends"))
         fields["marks"] = _fields_to_encode(self.flags, ("ends", "forgotten"))
-        return msgspec.msgpack.encode(fields, enc_hook=np.ndarray.tobytes)
+        return msgspec.msgpack.encode(fields, enc_hook=_encode_table)
 
     @classmethod
     def decoded(cls, data: bytes) -> Bills:
         """Decode the result of `encoded`. Raises ValueError."""
-        return msgspec.msgpack.decode(data, type=cls, dec_hook=_decode_page_entries) if data else cls()
+        return msgspec.msgpack.decode(data, type=cls, dec_hook=_decode_table) if data else cls()
 
 
 def _fields_to_encode(state: msgspec.Struct, later: Collection[str]) -> dict[str, Any]:
@@ -218,5 +219,16 @@ def _fields_to_encode(state: msgspec.Struct, later: Collection[str]) -> dict[str
     return {name: value for name, value in fields if value or name not in later}
 
 
-def _decode_page_entries(_kind: Any, data: bytes) -> npt.NDArray[Any]:
-    return np.frombuffer(data, ENTRY)
+def _encode_table(table: AccountMap | npt.NDArray[Any]) -> msgspec.Raw | bytes:
+    return msgspec.Raw(table.encode({})) if isinstance(table, AccountMap) else table.tobytes()
+
+
+def _decode_table(kind: Any, data: Any) -> AccountMap | npt.NDArray[Any]:
+    if kind is not AccountMap:
+        return np.frombuffer(data, ENTRY)
+    ends = AccountMap()
+    for account, end_ns in msgspec.convert(data, dict[int, int]).items():
+        if not 0 <= account <= ACCOUNT_ID_MAX:
+            raise ValueError(f"{account} is no account")
+        ends.put(account, msgspec.msgpack.encode(end_ns))
+    return ends

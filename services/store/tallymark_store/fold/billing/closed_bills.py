@@ -30,6 +30,7 @@ from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.billing.bill_pages import EncodedBill, Page, encoded_bills, filter_page_texts
 from tallymark_store.fold.billing.legacy_pages import NO_ENTRIES, LegacyPages, Rows, account_slice
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
+from tallymark_store.fold.tables.account_maps import AccountMap
 
 Mask = npt.NDArray[np.bool_]
 
@@ -63,7 +64,7 @@ class ClosedBills(LegacyPages):
     # The following fields are used from rules version 13 on.
     spans: bytes = b""  # rows of `_SPAN`: the bills in month records that no closing covers
     # By account: the latest end of any of its bills or adjusted lines in month records.
-    ends: dict[int, int] = msgspec.field(default_factory=dict)
+    ends: AccountMap = msgspec.field(default_factory=AccountMap)
 
     # ------------------------------------------------------------ changes
 
@@ -89,17 +90,22 @@ class ClosedBills(LegacyPages):
 
     def note_end(self, account: int, end_ns: int) -> None:
         """Record that the account has a bill or an adjusted line ending at `end_ns` in month records."""
-        self.ends[account] = max(self.ends.get(account, 0), end_ns)
+        if end_ns > self._end_of(account) or account not in self.ends:
+            self.ends.put(account, msgspec.msgpack.encode(max(end_ns, 0)))
+
+    def _end_of(self, account: int) -> int:
+        encoded = self.ends.get(account)
+        return 0 if encoded is None else msgspec.msgpack.decode(encoded, type=int)
 
     def add_closing(self, end: ClosingEnd, append_ns: int) -> None:
         """Apply the final record of a closing."""
         self.closings[end.month] = [*self.closings.get(end.month, ()), Closing(end, append_ns)]
         self.spans = _spans_outside_closing(np.frombuffer(self.spans, _SPAN), end).tobytes()
 
-    def subset(self, is_own: Callable[[npt.NDArray[np.uint64]], Mask], ends: dict[int, int]) -> ClosedBills:
+    def subset(self, is_own: Callable[[npt.NDArray[np.uint64]], Mask]) -> ClosedBills:
         """Return the index for a subset of the accounts, for a move to more partitions.
 
-        `is_own` selects the accounts, and `ends` is the field `ends` for these accounts.
+        `is_own` selects the accounts.
         """
         entries = {month: own[is_own(own["account"].copy())] for month, own in self.entries.items()}
         everything = np.concatenate([NO_ENTRIES, *entries.values()])
@@ -110,7 +116,7 @@ class ClosedBills(LegacyPages):
         ]
         spans = np.frombuffer(self.spans, _SPAN)
         spans = spans[is_own(spans["account"].copy())]
-        return ClosedBills(pages, entries, dict(self.closings), spans.tobytes(), ends)
+        return ClosedBills(pages, entries, dict(self.closings), spans.tobytes(), self.ends.subset(is_own))
 
     # ------------------------------------------------------------ which bills are closed
 
@@ -133,7 +139,7 @@ class ClosedBills(LegacyPages):
 
         Other bills are closed only if a closing covers them.
         """
-        if end_ns <= self.ends.get(account, 0) and any(
+        if end_ns <= self._end_of(account) and any(
             start < end_ns <= end for _, start, end, _ in self._account_spans(account)
         ):
             return True
@@ -161,7 +167,7 @@ class ClosedBills(LegacyPages):
     def latest_stored_end(self, account: int) -> int:
         """Return the latest end of an account's stored bills and adjusted lines, or 0 if it has none."""
         in_pages = (self.between(month, account, account)["end_ns"].tolist() for month in self.entries)
-        return max([self.ends.get(account, 0), *(end_ns for ends in in_pages for end_ns in map(int, ends))])
+        return max([self._end_of(account), *(end_ns for ends in in_pages for end_ns in map(int, ends))])
 
     def shed(self, count: int, records: MonthRecords) -> None:
         """Move the bills of the last `count` pages to month records."""

@@ -14,8 +14,8 @@ from weakref import WeakSet
 import msgspec
 
 from tallymark_protocol.arithmetic import int128
+from tallymark_store.fold.tables.account_maps import AccountMap
 from tallymark_store.ledger.rules.rollover import Carried
-from tallymark_store.ledger.storage.account_maps import AccountMap
 
 PackedInt128 = int | bytes  # a 128-bit number, as bytes only if it doesn't fit in 64 bits
 # The fields of a `WindowCounter`, in their order.

@@ -14,6 +14,7 @@ from tallymark_protocol.definitions.plans import PlanRecord
 from tallymark_protocol.model import Allowance
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.fold.tables.account_maps import AccountMap
 from tallymark_store.ledger.records import TimelineChange
 from tallymark_store.ledger.rules.facts import Cancellation, Fact, Overrides, Start
 from tallymark_store.ledger.rules.legacy_timelines import stored_fields
@@ -25,7 +26,6 @@ from tallymark_store.ledger.rules.phases import (
     count_before,
     phases_from,
 )
-from tallymark_store.ledger.storage.account_maps import AccountMap
 from tallymark_store.ledger.storage.long_histories import EncodedLists, LongHistories, LongHistory
 
 LONG_HISTORY_BYTES: Final = 1_024  # of an account's encoded facts: about a dozen changes

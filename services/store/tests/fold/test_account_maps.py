@@ -6,8 +6,8 @@ import tracemalloc
 import msgspec
 import pytest
 
-from tallymark_store.ledger.storage import account_maps
-from tallymark_store.ledger.storage.account_maps import AccountMap
+from tallymark_store.fold.tables import account_maps
+from tallymark_store.fold.tables.account_maps import AccountMap
 
 encode = msgspec.msgpack.encode
 

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 import numpy as np
+import numpy.typing as npt
 
 _RECENT_MAX = 2_048  # accounts that are found through a dictionary, until they are sorted in
 _RECENT_BYTES: Final = 100  # of an entry of that dictionary
@@ -73,6 +74,13 @@ class AccountMap:
         """Return an account's value, or None."""
         row = self._row_of(account)
         return None if row < 0 else self._value_at(row)
+
+    def subset(self, is_own: Callable[[npt.NDArray[np.uint64]], npt.NDArray[np.bool_]]) -> AccountMap:
+        """Return a map of the accounts that a mask selects, in the same order."""
+        found = AccountMap()
+        for row in np.flatnonzero(is_own(np.array(self.accounts, np.uint64))).tolist():
+            found.put(self.accounts[row], self._value_at(row))
+        return found
 
     def longest(self, count: int) -> list[int]:
         """Return the accounts with the longest entries, the longest first."""
