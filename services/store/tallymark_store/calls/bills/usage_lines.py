@@ -19,6 +19,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import BillsRead, Row, StoreTotals, TotalsResult, UsageLine, View
 from tallymark_protocol.totals.bill_lines import has_usage, keys_for, total_of_groups
+from tallymark_runtime.system.memory import size_by_memory
 from tallymark_store.calls.bills.cell_lines import LineCells
 from tallymark_store.calls.bills.layouts import LineSpec, Subject
 from tallymark_store.calls.partition_reads import PartitionReads
@@ -32,6 +33,8 @@ from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 ROWS_MAX: Final = limits.QUERY_ROWS_MAX // 2  # a soft limit per page, checked between accounts
 _LOADED_MAX: Final = 128  # the most accounts whose spilled cells are loaded together
 _PREPARE_S: Final = 1.0  # a soft limit on the planning in `prefetch_raw_events`
+# Queries of one page. Each has some hundred Python objects, whose memory a process doesn't get back.
+_PREPARED_MAX: Final = size_by_memory(1_000, 20_000)
 
 
 class UsageLines:
@@ -149,6 +152,7 @@ class UsageLines:
                 return count
             if (
                 size > ROWS_MAX
+                or len(self._prepared) >= _PREPARED_MAX
                 or (self._prepared and loop.time() > until_s)
                 or not shared.is_current
                 or is_full()
