@@ -261,9 +261,7 @@ class Spilling:
             return
         cells, sets = self._memory_used()
         taken = cells + sets
-        # The memory used by the indexes and filters of warm cell files.
-        in_use = sum(partition.fold.state.spilled.memory_bytes for partition in self._served_partitions())
-        budget = max(self._budget_bytes - in_use, int(_CELLS_FRACTION_MIN * self._budget_bytes))
+        budget = self._without_indexes(self._budget_bytes)
         if taken <= budget:
             return
         if self._stuck_bytes and taken <= GROWTH * self._stuck_bytes and self._waits < WAITS_MAX:
@@ -298,10 +296,9 @@ class Spilling:
         folding, states = self._folding, [partition.fold.state for partition in self._served_partitions()]
         if folding is None or self._budget_bytes is None:
             return
-        if (
-            sum(self._memory_used()) + sum(one.freed_bytes() for one in states)
-            <= _ROWS_FACTOR_MAX * self._budget_bytes
-        ):
+        if sum(self._memory_used()) + sum(
+            one.freed_bytes() for one in states
+        ) <= _ROWS_FACTOR_MAX * self._without_indexes(self._budget_bytes):
             return
 
         async def release(partition: Partition) -> None:
@@ -316,6 +313,11 @@ class Spilling:
                     fold.state.take_rows_of(copy)
 
         await self._for_each_partition(release)
+
+    def _without_indexes(self, budget_bytes: int) -> int:
+        """Return what the indexes and filters of warm cell files leave of the budget."""
+        in_use = sum(partition.fold.state.spilled.memory_bytes for partition in self._served_partitions())
+        return max(budget_bytes - in_use, int(_CELLS_FRACTION_MIN * budget_bytes))
 
     def _memory_used(self) -> tuple[int, int]:
         """Return the bytes of memory used by cells, and by sets."""
