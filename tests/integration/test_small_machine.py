@@ -214,7 +214,12 @@ def heavy_requests():
     """Return requests for `ask`, by name."""
     event = {"account": 7, "metric": "calls", "properties": {"a": "b"}}
     return {
-        "exports": [("/v1/export?period=month", None), ("/v1/export?period=month&feature=api", None)],
+        # A full store has more accounts than one response holds, so only the last export can succeed.
+        "exports": [
+            ("/v1/export?period=month", None),
+            ("/v1/export?period=month&feature=api", None),
+            ("/v1/export?period=month&metric=batches", None),
+        ],
         "totals of all accounts": [
             ("/v1/usage?metric=wide&period=all&group_by=k", None),
             ("/v1/usage?metric=batches&period=month&by=hour", None),
