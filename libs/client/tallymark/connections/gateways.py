@@ -370,7 +370,8 @@ class Gateways(LinkOwner):
         """
         if self.delegation is not None:
             self.delegation.check_call(message)
-        body = _body_of(message)
+        if len(body := encode(message)) > limits.CALL_BYTES_MAX:
+            raise _too_large(body)
         attempt = 0
         repeated = False
         last = earlier
@@ -431,9 +432,11 @@ class Gateways(LinkOwner):
         """
         if self.delegation is not None:
             self.delegation.check_call(message)
+        if len(body := encode(message)) > limits.CALL_BYTES_MAX:
+            raise _too_large(body)
         link = await self._call_link(deadline, attempt, role)
         reply = Reply(self._loop)
-        link.request(reply, _CALL, _body_of(message), timeout_s=deadline - self._loop.time())
+        link.request(reply, _CALL, body, timeout_s=deadline - self._loop.time())
         return decode(kind, (await reply.future).body)
 
     def is_round(self, failures: int, role: Role) -> bool:
@@ -553,16 +556,12 @@ class Gateways(LinkOwner):
         self._connector = self._refresher = self._refreshing = self._clock_watcher = None
 
 
-def _body_of(message: Message) -> bytes:
-    """Encode a call. Raises InvalidRequestError if no server would read it."""
-    body = encode(message)
-    if len(body) > limits.CALL_BYTES_MAX:
-        raise InvalidRequestError(
-            f"the call has {len(body):,} bytes, but at most {limits.CALL_BYTES_MAX:,} are allowed, and "
-            f"{limits.TOKEN_CALL_BYTES_MAX:,} with a customer token: send shorter lists or texts",
-            code=ErrorCode.TOO_LARGE,
-        )
-    return body
+def _too_large(body: bytes) -> InvalidRequestError:
+    return InvalidRequestError(
+        f"the call has {len(body):,} bytes, but at most {limits.CALL_BYTES_MAX:,} are allowed, and "
+        f"{limits.TOKEN_CALL_BYTES_MAX:,} with a customer token: send shorter lists or texts",
+        code=ErrorCode.TOO_LARGE,
+    )
 
 
 def _tls_hint(error: TallymarkError | None) -> str:
