@@ -42,7 +42,7 @@ from tallymark_protocol.errors import InvalidRequestError, RemoteProtocolError, 
 from tallymark_protocol.messages import BackupFile, BackupPiece, BackupPlan, StoreBackup, StoreBackupRead
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.cluster.records import CLUSTER, Cluster
-from tallymark_runtime.coordinator import KeyValue, MemoryCoordinator
+from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_runtime.object_stores.targets import FolderTarget, MemoryTarget, Writer
@@ -621,10 +621,10 @@ async def test_backups_that_end_together_get_different_numbers(
 
     async def read(
         backup_writer: BackupWriter, partition_count: int
-    ) -> tuple[cuts.Cut, list[layout.PartitionBackup]]:
+    ) -> tuple[cuts.Cut, bytes, list[layout.PartitionBackup]]:
         del backup_writer, partition_count
         await both.wait()
-        return cuts.Cut([], 1, []), [layout.PartitionBackup(0, 0, b"", b"", (), (), ())]
+        return cuts.Cut([], 1, []), b"", [layout.PartitionBackup(0, 0, b"", b"", (), (), ())]
 
     async def take_of(cluster_id: str) -> tuple[int, str]:
         coordinator = MemoryCoordinator(RealClock())
@@ -763,7 +763,7 @@ async def test_keys_with_the_same_size_and_checksum_are_two_objects(monkeypatch)
     monkeypatch.setattr(taking, "google_crc32c", SimpleNamespace(value=lambda _: 7))
     backup_writer = BackupWriter(MemoryTarget(), MemoryCoordinator(RealClock()), random.Random(1))
     for value in (b"a", b"b", b"a"):
-        await backup_writer._keys([KeyValue(b"plans/pro", value, 1, 1, 1)])
+        await backup_writer._of_coordinator("keys", value)
     assert len(backup_writer._written) == 2
 
 
