@@ -11,6 +11,7 @@ from tallymark_protocol.periods.account_months import AccountMonths
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.calls import threshold_watch
 from tallymark_store.fold import snapshots
+from tallymark_store.fold.erased_accounts import NO_ENDS
 from tallymark_store.partition import sealed_changes
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.queries.time_weighted_totals import Component
@@ -22,7 +23,7 @@ KILLS = Options(kinds=("kill", "kill_all"))
 
 
 def _lose_amounts_at_a_checkpoint() -> list[Patch]:
-    return [(snapshots, "_decode_amount_times", lambda _: ({}, TIME_END_NS))]
+    return [(snapshots, "_decode_amount_times", lambda _: (NO_ENDS, TIME_END_NS))]
 
 
 def _store_a_repeat_after_a_failover() -> list[Patch]:
