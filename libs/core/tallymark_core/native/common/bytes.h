@@ -137,4 +137,16 @@ enum { HASH_LANES = 4 };
 /* Hash up to HASH_LANES messages. With AVX2, a full group of short messages takes half the time. */
 void blake2b_128_of_several(const hashed_message *messages, int count, uint64_t *keys_lo, uint64_t *keys_hi);
 
+static inline bool sorted_array_contains(const uint64_t *numbers, int64_t count, uint64_t number) {
+    int64_t low = 0;
+    for (int64_t high = count; low < high;) {
+        int64_t middle = low + (high - low) / 2;
+        if (numbers[middle] < number)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return low < count && numbers[low] == number;
+}
+
 #endif

@@ -49,16 +49,7 @@ static inline bool is_free_set_entry(const tm_member *member) {
 static inline bool is_set_entry_of(
     const tm_fold *fold, int64_t row, const uint64_t *accounts, int64_t count) {
     if (is_free_set_entry(&fold->members[row])) return false;
-    uint64_t account = fold->cells[fold->members[row].owner].account;
-    int64_t low = 0, high = count;
-    while (low < high) {
-        int64_t middle = low + (high - low) / 2;
-        if (accounts[middle] < account)
-            low = middle + 1;
-        else
-            high = middle;
-    }
-    return low < count && accounts[low] == account;
+    return sorted_array_contains(accounts, count, fold->cells[fold->members[row].owner].account);
 }
 
 #endif

@@ -98,18 +98,6 @@ static void narrow_by_grant_rows(interval_search *at, int64_t first, const tm_fe
     narrow_by_rules(at, feature->rules);
 }
 
-static bool sorted_array_contains(const uint64_t *numbers, int64_t count, uint64_t number) {
-    int64_t low = 0;
-    for (int64_t high = count; low < high;) {
-        int64_t middle = low + (high - low) / 2;
-        if (numbers[middle] < number)
-            low = middle + 1;
-        else
-            high = middle;
-    }
-    return low < count && numbers[low] == number;
-}
-
 /* Whether a chain has boundaries that its grant rows don't show. Past changes of a plan's terms set
  * `changed_ns` when the row is renewed. */
 static bool needs_boundary_rules(const tm_ledger *ledger, int64_t first) {
