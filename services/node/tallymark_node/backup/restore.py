@@ -252,7 +252,7 @@ class Restorer:
         return items
 
     def _with_erasures(self, items: list[KeyValue]) -> list[KeyValue]:
-        """Return the keys with erasures requested anew, and erased accounts removed elsewhere.
+        """Return the keys with the erasures to repeat, and without their accounts in other records.
 
         The store must exist: only the erasures that its checkpoints have as filed aren't repeated.
         """

@@ -296,9 +296,8 @@ class Spilling:
         folding, states = self._folding, [partition.fold.state for partition in self._served_partitions()]
         if folding is None or self._budget_bytes is None:
             return
-        if sum(self._memory_used()) + sum(
-            one.freed_bytes() for one in states
-        ) <= _ROWS_FACTOR_MAX * self._without_indexes(self._budget_bytes):
+        taken = sum(self._memory_used()) + sum(one.freed_bytes() for one in states)
+        if taken <= _ROWS_FACTOR_MAX * self._without_indexes(self._budget_bytes):
             return
 
         async def release(partition: Partition) -> None:

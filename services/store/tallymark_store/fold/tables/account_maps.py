@@ -130,7 +130,7 @@ class AccountMap:
         self._buffer, self._unused_bytes = buffer, 0
 
     def _copy_entries(self, first: int, end: int, target: bytearray) -> None:
-        """Append the entries of a range of rows. Those that are neighbours in the buffer are one piece."""
+        """Append the entries of a range of rows. Adjacent entries are copied in one piece."""
         if first >= end:
             return
         starts = np.array(self._starts[first:end])
