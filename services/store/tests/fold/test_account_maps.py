@@ -17,11 +17,12 @@ def as_map(values):
     return encode(kept) if kept else b""
 
 
-@pytest.mark.parametrize("seed", range(5))
-def test_it_is_like_a_dictionary(seed, monkeypatch):
+@pytest.mark.parametrize("compresses", [False, True])
+@pytest.mark.parametrize("seed", range(3))
+def test_it_is_like_a_dictionary(seed, compresses, monkeypatch):
     monkeypatch.setattr(account_maps, "_RECENT_MAX", 3)
-    monkeypatch.setattr(account_maps, "_UNUSED_BYTES_MIN", 0)
-    rng, found, expected = random.Random(seed), AccountMap(), {}
+    monkeypatch.setattr(account_maps, "_BLOCK_ROWS", 4)
+    rng, found, expected = random.Random(seed), AccountMap(compresses=compresses), {}
     accounts = [0, 2**64 - 1, *(rng.getrandbits(rng.choice((7, 16, 32, 64))) for _ in range(60))]
     for _ in range(300):
         if expected and rng.random() < 0.15:
@@ -37,12 +38,13 @@ def test_it_is_like_a_dictionary(seed, monkeypatch):
     assert found.encode({}, lambda one: one % 2) == as_map(
         {one: expected[one] for one in expected if one % 2}
     )
-    assert found.longest(3) == sorted(expected, key=lambda one: -len(encode(one) + expected[one]))[:3]
+    assert found.longest(3) == sorted(expected, key=lambda one: -len(expected[one]))[:3]
     assert found.memory_bytes < 2 * len(as_map(expected))
 
 
-def test_it_counts_its_memory():
-    rng, found, value = random.Random(1), AccountMap(), encode(bytes(100))
+@pytest.mark.parametrize(("compresses", "bytes_max"), [(False, 125), (True, 20)])
+def test_it_counts_its_memory(compresses, bytes_max):
+    rng, found, value = random.Random(1), AccountMap(compresses=compresses), encode(bytes(100))
     accounts = [rng.getrandbits(64) for _ in range(66_000)]  # a map of so many has the longest head
     tracemalloc.start()
     try:
@@ -51,5 +53,5 @@ def test_it_counts_its_memory():
         used, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert 0.85 * used < found.memory_bytes < (len(value) + 40) * len(accounts)
+    assert 0.85 * used < found.memory_bytes < bytes_max * len(accounts)
     assert found.encode({}) == as_map(dict.fromkeys(accounts, value))

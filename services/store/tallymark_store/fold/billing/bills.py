@@ -226,7 +226,7 @@ def _encode_table(table: AccountMap | npt.NDArray[Any]) -> msgspec.Raw | bytes:
 def _decode_table(kind: Any, data: Any) -> AccountMap | npt.NDArray[Any]:
     if kind is not AccountMap:
         return np.frombuffer(data, ENTRY)
-    ends = AccountMap()
+    ends = AccountMap(compresses=True)
     for account, end_ns in msgspec.convert(data, dict[int, int]).items():
         if not 0 <= account <= ACCOUNT_ID_MAX:
             raise ValueError(f"{account} is no account")

@@ -64,7 +64,7 @@ class ClosedBills(LegacyPages):
     # The following fields are used from rules version 13 on.
     spans: bytes = b""  # rows of `_SPAN`: the bills in month records that no closing covers
     # By account: the latest end of any of its bills or adjusted lines in month records.
-    ends: AccountMap = msgspec.field(default_factory=AccountMap)
+    ends: AccountMap = msgspec.field(default_factory=lambda: AccountMap(compresses=True))
 
     # ------------------------------------------------------------ changes
 
@@ -90,8 +90,7 @@ class ClosedBills(LegacyPages):
 
     def note_end(self, account: int, end_ns: int) -> None:
         """Record that the account has a bill or an adjusted line ending at `end_ns` in month records."""
-        if end_ns > self._end_of(account) or account not in self.ends:
-            self.ends.put(account, msgspec.msgpack.encode(max(end_ns, 0)))
+        self.ends.put(account, msgspec.msgpack.encode(max(end_ns, self._end_of(account))))
 
     def _end_of(self, account: int) -> int:
         encoded = self.ends.get(account)

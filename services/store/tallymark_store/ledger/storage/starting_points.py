@@ -162,7 +162,7 @@ class ShedSummaries:
 
     def _set_summary(self, account: int, feature_index: int, encoded: bytes | None) -> None:
         if feature_index not in self._by_feature:
-            self._by_feature[feature_index] = AccountMap()
+            self._by_feature[feature_index] = AccountMap(compresses=True)
         self._by_feature[feature_index].put(account, None if encoded is None else _encode_bytes(encoded))
         for watcher in self._watchers or ():
             if watcher.feature_index == feature_index:
