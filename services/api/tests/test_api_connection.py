@@ -2,6 +2,7 @@
 
 import asyncio
 import gzip
+import tracemalloc
 import zlib
 from types import SimpleNamespace
 
@@ -322,6 +323,27 @@ async def test_a_stalled_request_makes_room_for_one_that_arrives(stalled):
     assert served.sent.startswith(b"HTTP/1.1 200 ")
     assert refused.is_closed if stalled == "a head" else refused.sent.startswith(b"HTTP/1.1 429 ")
     assert admission.buffer_bytes < 1_000
+
+
+async def test_an_evicted_request_frees_its_memory_before_its_reader_has_a_turn():
+    """A thousand readers may wait for a greedy caller's turn, each with the state of zlib."""
+    parser, sizes = RequestParser(), []
+    parser.feed(encoded(b"gzip", gzip.compress(bytes(1_000_000))))
+    (request,) = parser.requests
+
+    def evict(_):
+        sizes.append(tracemalloc.get_traced_memory()[0])
+        request.evict("too many bytes")
+        sizes.append(tracemalloc.get_traced_memory()[0])
+
+    tracemalloc.start()
+    try:
+        with pytest.raises(BackpressureError):
+            await request.read(evict)
+    finally:
+        tracemalloc.stop()
+    before, after = sizes
+    assert after < 10_000 < 100_000 < before
 
 
 async def test_the_date_follows_the_clock(monkeypatch):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Final, Self
 from urllib.parse import unquote
 
@@ -47,6 +47,7 @@ class Request:
     __slots__ = (
         "_arrival",
         "_body",
+        "_inflater",
         "caller",
         "caller_id",
         "eviction",
@@ -84,6 +85,7 @@ class Request:
         self.caller: Any = None
         self.caller_id = OPEN_CALLERS
         self._body = bytearray()  # what `read` has so far
+        self._inflater: _Inflater | None = None
         self._arrival: asyncio.Future[None] | None = None
 
     @property
@@ -101,7 +103,11 @@ class Request:
         return query_of(self.raw_query)
 
     def evict(self, reason: str) -> None:
-        """Drop the body, and tell its reader why."""
+        """Drop the body, and tell its reader why. The reader's turn may come much later."""
+        if self.unread:
+            self.unread.clear()
+        if self._inflater is not None:
+            self._inflater.close()
         self.eviction, self.unread = reason, None
         self._body, self.held_bytes = bytearray(), 0
         self.wake_reader()
@@ -128,7 +134,7 @@ class Request:
         encoding = self.headers.get("Content-Encoding", "").lower()
         if encoding in _UNSUPPORTED:
             raise BodyError(f"the Content-Encoding {encoding} isn't supported: use gzip")
-        inflater = _Inflater(encoding) if encoding in _SUPPORTED else None
+        inflater = self._inflater = _Inflater(encoding) if encoding in _SUPPORTED else None
         turns, sent, head_bytes = Turns(), 0, self.held_bytes
         try:
             while (unread := await self._next_bytes()) is not None:
@@ -138,21 +144,20 @@ class Request:
                     self.held_bytes = head_bytes + len(self._body)
                     on_progress(len(self._body))
                     continue
-                packed = bytes(unread[:_PACKED_BYTES])
+                inflater.feed(bytes(unread[:_PACKED_BYTES]))
+                sent += min(len(unread), _PACKED_BYTES)
                 del unread[:_PACKED_BYTES]
-                sent += len(packed)
-                for piece in inflater.inflate(packed):
-                    self._body += piece
+                while inflater.has_more:
+                    self._body += inflater.next_piece()
                     self.held_bytes = head_bytes + _INFLATER_BYTES + len(self._body)
                     on_progress(max(sent, len(self._body)))
                     await turns.step()
-                    if self.eviction:
-                        break
             if inflater is not None and inflater.is_within_stream:
                 raise BodyError(f"the {encoding} data ends early")
             return bytes(self._body)
         finally:
             self._body, self.held_bytes = bytearray(), head_bytes
+            self._inflater = None
 
     async def _next_bytes(self) -> bytearray | None:
         """Return `unread` once it has bytes; None at the body's end."""
@@ -168,10 +173,16 @@ class Request:
 
 
 class _Inflater:
-    """Decompresses a body in pieces of bounded size."""
+    """Decompresses a body in pieces of bounded size.
+
+    Attributes:
+        has_more: whether `next_piece` must be called before the next `feed`.
+    """
 
     def __init__(self, encoding: str) -> None:
+        self.has_more = False
         self._encoding = encoding
+        self._rest = b""
         self._stream: zlib._Decompress | None = None
 
     @property
@@ -179,22 +190,28 @@ class _Inflater:
         """Whether a compressed stream has begun and not ended."""
         return self._stream is not None
 
-    def inflate(self, packed: bytes) -> Iterator[bytes]:
-        """Yield what the next bytes of the body decompress to. Raises BodyError."""
-        rest, has_more = packed, True
-        while has_more:
-            stream = self._stream = self._stream or zlib.decompressobj(self._window_bits(rest[0]))
-            try:
-                piece = stream.decompress(rest, _UNPACKED_BYTES)
-            except zlib.error as error:
-                raise BodyError(f"it isn't valid {self._encoding} data: {error}") from None
-            if stream.eof:  # another gzip member may follow
-                rest, self._stream = stream.unused_data, None
-                has_more = bool(rest)
-            else:
-                rest = stream.unconsumed_tail
-                has_more = bool(rest) or len(piece) == _UNPACKED_BYTES
-            yield piece
+    def feed(self, packed: bytes) -> None:
+        """Take the next bytes of the body."""
+        self._rest, self.has_more = packed, True
+
+    def next_piece(self) -> bytes:
+        """Decompress a part of what was fed. Raises BodyError."""
+        stream = self._stream = self._stream or zlib.decompressobj(self._window_bits(self._rest[0]))
+        try:
+            piece = stream.decompress(self._rest, _UNPACKED_BYTES)
+        except zlib.error as error:
+            raise BodyError(f"it isn't valid {self._encoding} data: {error}") from None
+        if stream.eof:  # another gzip member may follow
+            self._rest, self._stream = stream.unused_data, None
+            self.has_more = bool(self._rest)
+        else:
+            self._rest = stream.unconsumed_tail
+            self.has_more = bool(self._rest) or len(piece) == _UNPACKED_BYTES
+        return piece
+
+    def close(self) -> None:
+        """Free the memory."""
+        self._rest, self._stream, self.has_more = b"", None, False
 
     def _window_bits(self, first_byte: int) -> int:
         if self._encoding == "gzip":
