@@ -22,6 +22,8 @@ from tallymark_runtime.system.memory_guard import GUARD, MemoryGuard
 BYTES_PER_SLOT: Final = 256 * MIB  # of the machine's memory
 AT_ONCE: Final = max(2, TOTAL_BYTES // BYTES_PER_SLOT)
 WAIT_SECONDS: Final = 20.0  # for a slot
+MEMORY_WAIT_SECONDS: Final = 5.0  # a checkpoint or a merge takes much memory, but only for a moment
+_MEMORY_POLL_SECONDS: Final = 0.1
 _READ_BYTES: Final = 32 * MIB  # that must be free before a call begins
 _ROW_BYTES: Final = 1_200  # that a query node and the API, which may be in this process, need for a row
 
@@ -45,19 +47,27 @@ class LargeReads:
         Raises:
             BackpressureError: other calls take too long, or memory is short.
         """
+        arrived = asyncio.get_running_loop().time()
         try:
             async with asyncio.timeout(WAIT_SECONDS):
                 await self._slots.acquire(caller)
         except TimeoutError:
             raise BackpressureError("too many calls with many rows are being answered") from None
         try:
-            self._memory.check(_READ_BYTES)
+            await self._wait_for_memory(_READ_BYTES, arrived)
             yield
         finally:
             self._slots.release(caller)
 
-    def check_passed_on(self, answer: Message) -> None:
+    async def check_passed_on(self, answer: Message) -> None:
         """Refuse a store's rows if the roles before it would lack memory. Raises BackpressureError."""
         rows: Sized = getattr(answer, "rows", ())
         if len(rows) > FEW_ROWS:
-            self._memory.check(_ROW_BYTES * len(rows))
+            await self._wait_for_memory(_ROW_BYTES * len(rows), asyncio.get_running_loop().time())
+
+    async def _wait_for_memory(self, needed_bytes: int, since: float) -> None:
+        while asyncio.get_running_loop().time() < since + MEMORY_WAIT_SECONDS:
+            with contextlib.suppress(BackpressureError):
+                return self._memory.check(needed_bytes)
+            await asyncio.sleep(_MEMORY_POLL_SECONDS)
+        return self._memory.check(needed_bytes)

@@ -492,7 +492,7 @@ class ServerConnection(ServedEndpoint, FramedProtocol):
         async with guard.turn(self.caller_id):
             answer = await self._server.handler.on_call(self, call)
             if call.rule is Callers.NODES:
-                guard.check_passed_on(answer)
+                await guard.check_passed_on(answer)
             return encode(answer)
 
     # ------------------------------------------------------------ for the server
