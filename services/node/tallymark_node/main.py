@@ -21,7 +21,8 @@ def _without_server(error: ModuleNotFoundError) -> str:
     )
 
 
-if SERVER_COMMANDS.intersection(sys.argv[1:2]):
+_IS_SERVER = bool(SERVER_COMMANDS.intersection(sys.argv[1:2]))
+if _IS_SERVER:
     exit_on_signals()  # before the imports, which take seconds on a small machine
 
 try:
@@ -86,6 +87,10 @@ def main() -> None:
     """Run the command line and exit with its status."""
     use_utf8()
     try:
+        if _IS_SERVER:
+            from tallymark_node.object_allocator import choose_allocator
+
+            choose_allocator()
         cli.main(prog_name="tallymark")
     except ModuleNotFoundError as missing:  # commands import their packages late
         sys.exit(_without_server(missing))

@@ -93,3 +93,4 @@ def check_variable() -> None:
 
 TOTAL_BYTES: Final = _total_bytes()
 IS_SMALL: Final = TOTAL_BYTES < _LARGE_BYTES  # whether to save memory even where that costs time
+IS_BELOW_1_GB: Final = TOTAL_BYTES < _MEDIUM_BYTES
