@@ -332,6 +332,8 @@ def _concat_property_sets(parts: list[_PropertySets]) -> _PropertySets:
     """Concatenate several lists of property sets."""
     if not parts:
         return _PropertySets(np.empty(0, np.uint8), np.empty((0, 2), np.int64))
+    if len(parts) == 1:
+        return parts[0]
     bases = np.cumsum([0, *(len(part.pool) for part in parts[:-1])])
     bounds = [part.bounds + base for part, base in zip(parts, bases.tolist(), strict=True)]
     return _PropertySets(np.concatenate([part.pool for part in parts]), np.concatenate(bounds))

@@ -28,7 +28,7 @@ import numpy as np
 from tallymark_runtime.system.memory import by_memory
 from tallymark_store.queries.scan.archived_files import ArchiveFile
 
-FAN_IN: Final = by_memory(6, 16)  # a merge has a row group of each file in memory: up to 7 MB
+FAN_IN: Final = by_memory(4, 16)  # a merge has a row group of each file in memory: up to 7 MB
 BASE_ROWS: Final = 32_768
 ROWS_MAX: Final = 16 * 16 * BASE_ROWS  # per merged file; one log record may exceed it
 BYTES_MAX: Final = 512 * 1024 * 1024  # per merged file

@@ -24,7 +24,7 @@ from tallymark_store.queries.scan.record_source import RecordCursor, RecordSourc
 
 # The limits of a slice; a single log record may exceed them. A slice needs about 200 bytes of memory per
 # event.
-SLICE_EVENTS: Final = by_memory(100_000, 500_000)  # counts offsets, including rejected events
+SLICE_EVENTS: Final = by_memory(50_000, 500_000)  # counts offsets, including rejected events
 SLICE_BYTES: Final = by_memory(4 * MIB, 32 * MIB)  # bytes of log
 SLICE_RECORDS: Final = 32_768
 RUN_EVENTS: Final = 65_536  # events decoded per call into the core

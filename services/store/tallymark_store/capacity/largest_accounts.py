@@ -32,7 +32,7 @@ from tallymark_store.wal import DamagedError
 Accounts = npt.NDArray[np.uint64]
 
 _ROW_BYTES: Final = 52  # of a combination or a value in memory, with its index entry
-_CELLS_AT_ONCE: Final = 1 << 16
+_CELLS_AT_ONCE: Final = 1 << 13  # each takes about 500 bytes while it is counted
 _CANDIDATES: Final = 64  # of each batch of rows, only this many accounts are counted
 
 
@@ -72,12 +72,15 @@ def _ledger_bytes(ledger: Ledger) -> Counter[int]:
     return found
 
 
+def _in_pieces(cells: Ints) -> Iterator[Ints]:
+    return (cells[first : first + _CELLS_AT_ONCE] for first in range(0, len(cells), _CELLS_AT_ONCE))
+
+
 def _read_memory(fold: Fold, values: _ValueOwners) -> Counter[int]:
     """Give `values` the cells in memory. Return the bytes of the largest accounts' sets."""
     state = fold.state
     cells, members = state.cells.array[: state.cell_rows], state.members.array[: state.member_rows]
-    for first in range(0, len(cells), _CELLS_AT_ONCE):
-        some = cells[first : first + _CELLS_AT_ONCE]
+    for some in _in_pieces(cells):
         with contextlib.suppress(DamagedError):
             values.add(some[some[:, Cell.KEY] != FREE])
     owners = members[members[:, Member.OWNER] != FREE_MEMBER, Member.OWNER] & 0xFFFFFFFF
@@ -104,7 +107,7 @@ class _ValueOwners:
         """Add the cells of files. A damaged file is left out."""
         for file in files:
             with contextlib.suppress(DamagedError):
-                for records in merged_records([file]):
+                for records in itertools.chain.from_iterable(map(_in_pieces, merged_records([file]))):
                     self.add(records)
 
     def add(self, cells: Ints) -> None:
