@@ -26,6 +26,7 @@ Ints = npt.NDArray[np.int64]
 F = TypeVar("F", bound=ImmutableFile)
 
 MERGED_FILES = 8  # the number of adjacent files of similar size that triggers a merge
+_UNEVEN_FILES_MIN = 3 * MERGED_FILES  # from so many files on, files of different sizes are merged too
 _SIZE_FACTOR_MAX = 8  # sizes count as similar up to this factor
 _ABSORB_FACTOR = 4  # an ended month's file is rewritten once the newer files reach 1/4 of its size
 _SMALL_RECORDS = 256  # a file with at most this many records is always merged
@@ -110,7 +111,8 @@ def choose_files_to_merge(
     """Return adjacent files to merge, or an empty list if too few adjacent files have similar sizes.
 
     A merged file is about as large as its older neighbours or larger, so a record is rewritten once each time
-    the data grows by the factor `MERGED_FILES`.
+    the data grows by the factor `MERGED_FILES`. If small and large files alternate, no run has similar sizes.
+    Once such files pile up, a run is merged if that doubles its largest file.
 
     Args:
         files: one partition's files in order of age. Cell files must all be of one month.
@@ -120,6 +122,8 @@ def choose_files_to_merge(
     """
     runs = [files[first : first + MERGED_FILES] for first in range(len(files) - MERGED_FILES + 1)]
     alike = [run for run in runs if _are_mergeable_sizes([size(file) for file in run], total_max)]
+    if not alike and len(files) >= _UNEVEN_FILES_MIN:
+        alike = [run for run in _longer_runs(files) if _doubles([size(file) for file in run], total_max)]
     if not alike and len(files) >= files_max // 2:
         alike = runs
     # Choose the smallest merge, so that small merges continue when the disk has no space for a large one.
@@ -138,6 +142,15 @@ def files_to_compact(files: Sequence[SpilledFile]) -> list[SpilledFile]:
             end = index + 1
         newer += file.records
     return list(files[:end])
+
+
+def _longer_runs(files: Sequence[F]) -> list[Sequence[F]]:
+    lengths = range(MERGED_FILES, 2 * MERGED_FILES + 1)
+    return [files[first : first + length] for length in lengths for first in range(len(files) - length + 1)]
+
+
+def _doubles(sizes: list[int], total_max: int) -> bool:
+    return 2 * max(sizes) <= sum(sizes) <= total_max
 
 
 def _are_mergeable_sizes(sizes: list[int], total_max: int) -> bool:

@@ -588,6 +588,22 @@ def test_the_smallest_files_are_merged_first() -> None:
     )
 
 
+@pytest.mark.parametrize("small_count", [1, 3, 7])
+def test_small_files_between_large_ones_keep_no_merge_back(small_count: int) -> None:
+    """A small store spills a few cells between its larger spills, and a read visits each file."""
+    files: list[Any] = []
+    spilled = rewritten = 0
+    for records in [10_000, *[10] * small_count] * 200:
+        files.append(SimpleNamespace(records=records, name=spilled))
+        spilled += records
+        while run := spilled_files.choose_files_to_merge(files, lambda file: file.records):
+            first, merged = files.index(run[0]), sum(file.records for file in run)
+            files[first : first + len(run)] = [SimpleNamespace(records=merged, name=run[0].name)]
+            rewritten += merged
+        assert len(files) < 64
+    assert rewritten < 8 * spilled
+
+
 def test_there_are_never_more_files_than_can_be_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where merges fail, cells and alerts stay in memory at some point."""
     driver = filled()
