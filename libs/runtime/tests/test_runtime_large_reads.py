@@ -40,7 +40,7 @@ async def test_a_token_leaves_a_slot_to_others_and_who_waits_too_long_is_told(mo
 async def test_a_call_needs_free_memory_and_so_do_the_rows_that_a_store_passes_on(monkeypatch):
     monkeypatch.setattr(gc, "collect", lambda: 0)
     monkeypatch.setattr(large_reads, "MEMORY_WAIT_SECONDS", 0.0)
-    used = [90 * MIB]
+    used = [110 * MIB]
     guard = LargeReads(1, MemoryGuard(100 * MIB, lambda: used[0], ManualClock()))
     with pytest.raises(BackpressureError, match="too little free memory"):
         async with guard.turn(SHOP):
@@ -56,6 +56,21 @@ async def test_a_call_waits_for_memory_that_is_short_for_a_moment(monkeypatch):
     """An export of many pages would otherwise fail whenever it meets a checkpoint."""
     monkeypatch.setattr(gc, "collect", lambda: 0)
     monkeypatch.setattr(large_reads, "_MEMORY_POLL_SECONDS", 0.0)
-    used = [90 * MIB] * 5 + [50 * MIB]
+    used = [110 * MIB] * 5 + [50 * MIB]
     async with LargeReads(1, MemoryGuard(100 * MIB, lambda: used.pop(0), ManualClock())).turn(SHOP):
         assert not used
+
+
+async def test_calls_take_turns_while_memory_is_short(monkeypatch):
+    monkeypatch.setattr(gc, "collect", lambda: 0)
+    monkeypatch.setattr(large_reads, "_MEMORY_POLL_SECONDS", 0.0)
+    guard, steps = LargeReads(2, MemoryGuard(100 * MIB, lambda: 90 * MIB, ManualClock())), []
+
+    async def call():
+        async with guard.turn(SHOP):
+            steps.append("begins")
+            await asyncio.sleep(0)
+            steps.append("ends")
+
+    await asyncio.gather(call(), call())
+    assert steps == ["begins", "ends"] * 2
