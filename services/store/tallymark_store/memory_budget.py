@@ -10,9 +10,6 @@ eighth of the limit.
     a sixteenth  parsed footers of archive files, at most 256 MiB (`archive.reader`)
     the rest     work in progress: reads, merges, checkpoints
 
-A checkpoint copies a partition's cells, so work in progress grows with them. Event ids make room for that:
-once cells take a third, the ids' budget falls from a quarter to a sixteenth.
-
 Dimension values move to files once they take a thirty-second of the limit (`checkpoints.dimension_budget`).
 
 Memory freed by spilling is reused for new data. It returns to the system only when its budget shrinks.
@@ -35,7 +32,6 @@ _DEFAULT_SPILLABLE_BYTES = size_by_memory(80 * MIB, TOTAL_BYTES // 2)
 # Each budget is the spillable memory divided by its divisor.
 _CELLS_DIVISOR = 2
 _IDS_DIVISOR = 4
-_IDS_MIN_DIVISOR = 16
 _ALERTS_DIVISOR = 8
 _FOOTERS_DIVISOR = 16
 _SPILLABLE_MIN_DIVISOR = 8
@@ -99,13 +95,10 @@ def is_spilling_behind(spillable: int, *, cell_bytes: int, id_bytes: int) -> boo
     )
 
 
-def event_id_budget(setting: int, cell_bytes: int = 0) -> int | None:
-    """Return the budget for remembered event ids, beside so many cells; None if there is no limit."""
+def event_id_budget(setting: int) -> int | None:
+    """Return the budget for remembered event ids; None if there is no limit."""
     memory = spillable_max(setting)
-    if memory is None:
-        return None
-    left = memory * 2 // 3 - cell_bytes * 5 // 4  # with the copy of one of four partitions
-    return max(min(left, memory // _IDS_DIVISOR), memory // _IDS_MIN_DIVISOR)
+    return None if memory is None else memory // _IDS_DIVISOR
 
 
 def alert_budget(setting: int) -> int | None:

@@ -55,11 +55,6 @@ def test_the_budgets_leave_a_rest() -> None:
     assert {part(memory_budget.UNBOUNDED) for part in parts} == {None}
 
 
-def test_event_ids_make_room_for_many_cells() -> None:
-    budgets = [memory_budget.event_id_budget(1_200, cells) for cells in (0, 400, 480, 600, 900)]
-    assert budgets == [300, 300, 200, 75, 75]
-
-
 def test_the_lowest_limit_of_all_groups_around_a_service_counts(tmp_path: Path) -> None:
     """A store under systemd's `MemoryMax=` would else use half of the machine's memory, and be killed for
     it.
