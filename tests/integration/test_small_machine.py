@@ -192,16 +192,16 @@ async def ask(server, *requests):
 
 
 async def ask_until_served(server, *requests):
-    """Like `ask`, but retry one request if all were refused, as a client does. Return all statuses.
+    """Like `ask`, but retry a request that got 429 until one is served. Return all statuses.
 
-    A full server refuses heavy work until it has collected the garbage of earlier work, once a second.
+    A full server refuses heavy work while it has the garbage of earlier work, or has other heavy work.
     """
     statuses = await ask(server, *requests)
     for _ in range(5):
-        if set(statuses) != {429}:
+        if 200 in statuses or 429 not in statuses:
             break
         await asyncio.sleep(1)
-        statuses += await ask(server, requests[0])
+        statuses += await ask(server, requests[statuses.index(429)])
     return statuses
 
 

@@ -26,7 +26,7 @@ UNBOUNDED = -1  # the value of the setting that means no limit
 SMALL_BYTES = 16 * 1024 * 1024  # below this limit, state is constantly spilled and read back
 UNSPILLABLE_LEAST_BYTES = 64 * 1024 * 1024  # the lowest limit for unspillable state
 # Half of the machine, but a small machine needs most of its memory for code and for work in progress.
-_DEFAULT_BYTES = size_by_memory(140 * MIB, TOTAL_BYTES // 2)
+_DEFAULT_BYTES = size_by_memory(160 * MIB, TOTAL_BYTES // 2)
 # Spilling, merging and checkpoints copy what they move, so there the spillable state gets under half of that.
 _DEFAULT_SPILLABLE_BYTES = size_by_memory(80 * MIB, TOTAL_BYTES // 2)
 # Each budget is the spillable memory divided by its divisor.
