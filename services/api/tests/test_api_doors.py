@@ -29,6 +29,7 @@ from tallymark_protocol.messages import (
     QueryBills,
     QuerySpend,
 )
+from tallymark_runtime.admission import large_reads
 from tallymark_runtime.server import connection
 from tallymark_runtime.system.memory_guard import GUARD
 
@@ -118,6 +119,7 @@ async def test_without_memory_many_rows_are_refused_at_all_doors_and_totals_go_o
         raise BackpressureError("the server has too little free memory")
 
     monkeypatch.setattr(api_limits, "CALL_SECONDS", 0.3)
+    monkeypatch.setattr(large_reads, "MEMORY_WAIT_SECONDS", 0.0)
     monkeypatch.setattr(GUARD, "check", refuse)
     async with AsyncClient(door, key=token) as client:
         for read in (
