@@ -18,7 +18,7 @@ def as_map(values):
 
 
 @pytest.mark.parametrize("compresses", [False, True])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(5))
 def test_it_is_like_a_dictionary(seed, compresses, monkeypatch):
     monkeypatch.setattr(account_maps, "_RECENT_MAX", 3)
     monkeypatch.setattr(account_maps, "_BLOCK_ROWS", 4)
