@@ -176,10 +176,16 @@ def release_plan(only: str | None = None) -> Plan:
         "tests/sim/stores": {"sanitized": "sanitized", "others": "not sanitized"},
         "tests/stripe_year": {"first half": "seed1 or seed2", "second half": "not (seed1 or seed2)"},
     }
+    businesses, containers = (
+        "tests/containers/test_containers_many_accounts.py",
+        ["make", "integration", "TIER=release"],
+    )
     parts = [
-        Part("containers", ["make", "integration", "TIER=release"]),
+        Part("containers", [*containers, f"TESTS=--ignore={businesses} tests/containers"]),
         Part("soak", ["make", "soak"]),
         Part("portable system calls", ["make", "test-posix"]),
+        Part("512 MB, subscribers", [*containers, f"TESTS=-s {businesses} -k subscribers"]),
+        Part("512 MB, sign-ups", [*containers, f"TESTS=-s {businesses} -k sign_ups"]),
     ]
     for folder, modules in _by_part().items():
         pytest = [*PYTEST, "--tier=release", "--max-worker-restart=0", f"-n{PROCESSORS}", "--maxschedchunk=1"]

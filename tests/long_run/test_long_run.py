@@ -76,10 +76,11 @@ def test_each_test_module_is_in_one_part_of_the_long_run_which_skips_the_earlier
 def test_the_release_run_has_containers_the_soak_and_each_test_module():
     parts = release_plan().parts
     assert modules_of(parts).keys() == tracked()
-    assert [part.command for part in parts[:3]] == [
+    assert [part.command[:3] for part in parts[:3]] == [
         ["make", *one.split()] for one in ("integration TIER=release", "soak", "test-posix")
     ]
     assert [part.name for part in release_plan("soak").parts] == ["soak"]
+    assert len(release_plan("512 MB").parts) == 2
     with pytest.raises(ValueError, match="names none of the parts: containers; soak"):
         release_plan("nothing")
 

@@ -113,14 +113,14 @@ class Page:
         await self.run(f"location.href = {json.dumps(address)}")
         return await self.settled()
 
-    async def settled(self):
+    async def settled(self, seconds=_SECONDS):
         """Return the page's text once it has all figures."""
         ready = (
             "document.querySelector('main:not([aria-busy])') !== null && document.readyState === 'complete'"
         )
         # The text belongs to the very moment in which the page is ready.
         text = f"({ready}) ? document.body.innerText : null"
-        async with asyncio.timeout(_SECONDS):
+        async with asyncio.timeout(seconds):
             found = None
             while found is None:
                 # The first look may reach the earlier document, if the browser has not begun to leave it.
