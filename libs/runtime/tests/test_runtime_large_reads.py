@@ -74,3 +74,15 @@ async def test_calls_take_turns_while_memory_is_short(monkeypatch):
 
     await asyncio.gather(call(), call())
     assert steps == ["begins", "ends"] * 2
+
+
+async def test_a_call_that_waits_too_long_for_memory_beside_another_is_refused(monkeypatch):
+    monkeypatch.setattr(gc, "collect", lambda: 0)
+    guard = LargeReads(2, MemoryGuard(100 * MIB, lambda: 90 * MIB, ManualClock()))
+    monkeypatch.setattr(large_reads, "WAIT_SECONDS", 0.0)
+    async with guard.turn(SHOP):
+        with pytest.raises(BackpressureError, match="too little free memory"):
+            async with guard.turn(ACME):
+                pass
+    async with guard.turn(ACME):  # it has left its slot, and alone it needs no free memory
+        pass
