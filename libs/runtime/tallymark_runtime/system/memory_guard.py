@@ -79,7 +79,7 @@ class MemoryGuard:
             used_bytes > min(allowed_bytes, self._next_collection_bytes)
             and self._clock.monotonic_ns() >= self._next_collection_ns
         ):
-            gc.collect()  # finished queries leave large tables in reference cycles
+            gc.collect()  # the tracebacks of failed calls keep their tables in reference cycles
             release_memory()
             used_bytes = self._used_bytes()
             self._next_collection_ns = self._clock.monotonic_ns() + _SECOND_NS

@@ -55,10 +55,12 @@ class AccountsWithPartsRead(AllAccountsRead[TotalsResult]):
         self._agg_type = metric.agg_type
         self._uid = metric.uid
         self._as_of = fold.applied
-        scans = [scan for component in components for scan in component.read.scans]
-        super().__init__(
-            scans, self._merge_components, lambda: sum(component.read.size for component in components)
-        )
+        super().__init__([scan for component in components for scan in component.read.scans])
+
+    @property
+    def size(self) -> int:
+        """The number of rows from which `result` builds the result."""
+        return sum(component.read.size for component in self._components)
 
     def read_cells(self) -> IntArray:
         """Read the cells, and return the days whose cells are incomplete.
@@ -67,7 +69,8 @@ class AccountsWithPartsRead(AllAccountsRead[TotalsResult]):
         """
         return sorted_distinct(*[component.read.read_cells() for component in self._components])
 
-    def _merge_components(self) -> TotalsResult:
+    def build_result(self) -> TotalsResult:
+        """Merge the rows of the components."""
         groups: dict[GroupKey, int] = {}
         pieces = []
         keeps_accounts = needs_row_per_account(self._request, self._agg_type)

@@ -43,7 +43,7 @@ from tallymark_store.queries.row_sums import Sums, cells_to_scan_rows
 from tallymark_store.queries.scan import bucket_plan
 from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
-from tallymark_store.queries.stepped_reads import Answer_co, SteppedRead
+from tallymark_store.queries.stepped_reads import Answer_co, Scan, SteppedRead
 
 IntArray = npt.NDArray[np.int64]
 
@@ -66,11 +66,17 @@ class _SignedSlot(NamedTuple):
 class AllAccountsRead(SteppedRead[Answer_co], abc.ABC):
     """A read that begins with a scan of the cells of all accounts.
 
+    Subclasses override `size` and `build_result`. Their bound methods, passed as arguments, would form a
+    reference cycle, which keeps a row for each account in memory until a full garbage collection.
+
     Attributes:
         is_backward: whether it computes levels from the cells of later months; see `time_weighted_totals`.
     """
 
     is_backward = False
+
+    def __init__(self, scans: Sequence[Scan]) -> None:
+        self.scans = scans
 
     @abc.abstractmethod
     def read_cells(self) -> IntArray:
@@ -126,7 +132,7 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
         self._periods = Sums(agg_type)
         self._kept: list[IntArray] = []  # scan rows made from period cells, if the caller needs rows
         self._ranked: list[Row] = []  # the result of a ranking by period cells
-        super().__init__([] if self._events is None else [self._events], self._build_result, self._row_count)
+        super().__init__([] if self._events is None else [self._events])
 
     @property
     def _scan(self) -> TotalsScan:
@@ -314,12 +320,15 @@ class AccountsRead(AllAccountsRead[TotalsResult]):
 
     # ------------------------------------------------------------ the answer
 
-    def _row_count(self) -> int:
+    @property
+    def size(self) -> int:
+        """The number of rows from which `result` builds the result."""
         if self._events is None:
             return len(self._ranked)
         return sum(map(len, self._kept)) + len(self._events.rows) + len(self._periods.rows)
 
-    def _build_result(self) -> TotalsResult:
+    def build_result(self) -> TotalsResult:
+        """Build the ranking, the list or the sums."""
         request, agg_type = self._query.request, self._query.metric.agg_type
         if self._events is None:
             rows = self._ranked

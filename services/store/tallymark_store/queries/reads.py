@@ -347,7 +347,7 @@ class Reads:
         read = self.plan_totals(totals, now_ns)
 
         def answer() -> RealtimeResult:
-            found = read.answer()
+            found = read.result()
             return RealtimeResult(
                 stats=found.rows[0].stats,
                 start_ns=period[0],

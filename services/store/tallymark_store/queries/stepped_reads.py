@@ -165,7 +165,7 @@ class SteppedRead(Generic[Answer_co]):
         self, scans: Sequence[Scan], answer: Callable[[], Answer_co], found: Callable[[], int] = lambda: 0
     ) -> None:
         self.scans = scans
-        self.answer = answer
+        self._answer = answer
         self._count_rows = found
 
     @property
@@ -207,7 +207,11 @@ class SteppedRead(Generic[Answer_co]):
             InvalidRequestError: the answer has too many rows.
         """
         assert self.done, "a result is asked for when it is there"
-        return self.answer()
+        return self.build_result()
+
+    def build_result(self) -> Answer_co:
+        """Build the answer from what the scans have read."""
+        return self._answer()
 
 
 class AccountSums:

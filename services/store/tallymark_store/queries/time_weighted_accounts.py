@@ -226,16 +226,21 @@ class TimeWeightedAccountsRead(AllAccountsRead[Answer]):
         self._fold, self._timeline, self._components, self._reads = fold, timeline, components, reads
         self._levels: list[Levels] = []
         self.is_backward = components[0].is_backward
-        ends = fold.amounts_end
-        super().__init__(
-            [scan for read in reads for scan in read.scans],
-            lambda: answer(AllLevelChanges(request, timeline, components, reads, self._levels, ends)),
-            lambda: (
-                len(timeline.pieces)
-                + sum(read.size for read in reads)
-                + sum(len(one.rows) for one in self._levels)
-            ),
+        self._request, self._ends, self._from_changes = request, fold.amounts_end, answer
+        super().__init__([scan for read in reads for scan in read.scans])
+
+    @property
+    def size(self) -> int:
+        """The number of rows from which `result` builds the result."""
+        rows = sum(read.size for read in self._reads) + sum(len(one.rows) for one in self._levels)
+        return len(self._timeline.pieces) + rows
+
+    def build_result(self) -> Answer:
+        """Build the result from the changes and levels."""
+        changes = AllLevelChanges(
+            self._request, self._timeline, self._components, self._reads, self._levels, self._ends
         )
+        return self._from_changes(changes)
 
     def read_cells(self) -> IntArray:
         """Read the cells, and return the days whose cells are incomplete.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import random
+import weakref
 from typing import Any
 
 import msgspec
@@ -59,6 +61,23 @@ def aggregate(stats: Stats, agg_type: AggType) -> int:
     }[agg_type]
     assert found is not None
     return found
+
+
+@pytest.mark.parametrize("account", [None, ACCOUNTS[0]])
+@pytest.mark.parametrize("schema", SCHEMAS, ids=lambda schema: schema.code)
+def test_a_finished_read_frees_its_rows_without_a_garbage_collection(schema, account) -> None:
+    request = StoreTotals(
+        partition=PARTITION, metric_code=schema.code, account_id=account, buckets=[(BASE + 1, BASE + 3 * DAY)]
+    )
+    read = random_log(1).reads.plan_totals(request)
+    read.run()
+    parts = [weakref.ref(one) for one in (read, *read.scans)]
+    gc.disable()
+    try:
+        del read
+        assert [part() for part in parts] == [None] * len(parts)
+    finally:
+        gc.enable()
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -160,12 +160,13 @@ class TotalsScan:
             is_free = any(metric.dimensions[index].any_value for index in (*dict(filters), *group_by))
             if is_free and len(rows.base_offset):
                 erased_events.check_log_not_erased(erased, account, int(rows.base_offset[0]))
+            bounds = self._starts, self._ends  # with `self`, the function would form a reference cycle
             self._check_erased = lambda found: erased_events.check_rows_not_erased(
                 erased,
                 found,
                 uid=metric.uid,
                 account=account,
-                intervals=(self._starts, self._ends),
+                intervals=bounds,
                 needs_free_values=is_free,
                 counts_distinct=metric.aggregation.counts_distinct,
             )
