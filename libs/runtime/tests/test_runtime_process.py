@@ -33,6 +33,23 @@ release_memory()
 assert resident() < before + 2_000 or not IS_LINUX
 """
 
+CROWDED = """
+import psutil
+from tallymark_framing.system_calls import IS_LINUX
+from tallymark_runtime.system.process import set_crowded, tune
+
+def kept_mib():
+    before = psutil.Process().memory_info().rss
+    piece = b"x" * 20_000_000
+    del piece
+    return (psutil.Process().memory_info().rss - before) >> 20
+
+tune()
+set_crowded(True)
+assert kept_mib() < 2 or not IS_LINUX
+set_crowded(False)
+assert kept_mib() > 15 or not IS_LINUX
+"""
 
 CRASH = """
 import ctypes
@@ -74,6 +91,10 @@ def test_a_server_may_open_as_many_files_as_the_system_allows() -> None:
 def test_a_server_returns_freed_memory_to_the_system() -> None:
     """The allocator would else keep it for the next batch."""
     subprocess.run([sys.executable, "-c", KEPT], check=True, timeout=60)
+
+
+def test_a_crowded_store_keeps_no_large_blocks() -> None:
+    subprocess.run([sys.executable, "-c", CROWDED], check=True, timeout=60)
 
 
 def test_a_crash_in_a_compiled_library_leaves_a_traceback() -> None:

@@ -36,6 +36,7 @@ _ALERTS_DIVISOR = 8
 _FOOTERS_DIVISOR = 16
 _SPILLABLE_MIN_DIVISOR = 8
 _DIMENSIONS_DIVISOR = 32  # of the whole limit
+_CROWDED_BYTES_MIN = 512 * MIB  # a smaller state has no large queries and merges
 _EXCESS_BYTES_MAX = by_memory(16 * MIB, 128 * MIB)  # over a budget, while a spill is under way
 
 
@@ -93,6 +94,11 @@ def is_spilling_behind(spillable: int, *, cell_bytes: int, id_bytes: int) -> boo
         max(cell_bytes - spillable // _CELLS_DIVISOR, id_bytes - spillable // _IDS_DIVISOR)
         > _EXCESS_BYTES_MAX
     )
+
+
+def is_crowded(limit_bytes: int | None, state_bytes: int) -> bool:
+    """Return whether a large state leaves no room for the freed memory that `malloc` keeps for speed."""
+    return limit_bytes is not None and state_bytes >= max(limit_bytes * 2 // 5, _CROWDED_BYTES_MIN)
 
 
 def event_id_budget(setting: int) -> int | None:

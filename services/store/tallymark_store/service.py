@@ -36,6 +36,7 @@ from tallymark_runtime.server.frame_server import FrameServer, HandlerBase, Serv
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.memory import machine_memory
 from tallymark_runtime.system.memory_guard import GUARD
+from tallymark_runtime.system.process import set_crowded
 from tallymark_runtime.system.tasks import started
 from tallymark_store.config import StoreConfig
 from tallymark_store.dedicated_threads import DedicatedThreads
@@ -105,6 +106,7 @@ class StoreService(HandlerBase):
             offload=self._threads,
             machine_memory=machine_memory,
             on_spilling_behind=GUARD.set_spilling_behind,
+            on_crowded=set_crowded,
             moving=moving,
             secrets=secrets,
         )

@@ -55,6 +55,14 @@ def test_the_budgets_leave_a_rest() -> None:
     assert {part(memory_budget.UNBOUNDED) for part in parts} == {None}
 
 
+def test_only_a_large_state_near_its_limit_is_crowded() -> None:
+    gib = 2**30
+    assert memory_budget.is_crowded(4 * gib, 2 * gib)
+    assert not memory_budget.is_crowded(4 * gib, gib)
+    assert not memory_budget.is_crowded(gib // 4, gib // 4)
+    assert not memory_budget.is_crowded(None, 100 * gib)
+
+
 def test_the_lowest_limit_of_all_groups_around_a_service_counts(tmp_path: Path) -> None:
     """A store under systemd's `MemoryMax=` would else use half of the machine's memory, and be killed for
     it.

@@ -8,7 +8,8 @@ Each of these settings removes a measured cost:
   microseconds after each sync, and receipts wait for that.
 - glibc returns large freed blocks to the operating system, and every column array is such a block, so the
   next batch takes a page fault for each new page. If the blocks are kept, splitting a batch takes a third of
-  the time. A small machine keeps few blocks, in one heap for all threads and libraries.
+  the time. A small machine keeps few blocks, in one heap for all threads and libraries. A store that nears
+  its memory limit keeps only the blocks of batches: those of queries and merges would add 300 MiB.
 - Each connection uses a file descriptor, so a server would reach the usual soft limit of 1,024. `tune` raises
   the soft limit to the hard limit.
 - Each full garbage collection scans every object of the compiler and of all modules, which takes tens of
@@ -34,6 +35,7 @@ from tallymark_runtime.system.memory import IS_SMALL, MIB, by_memory
 SWITCH_INTERVAL_S = 0.0005
 GC_THRESHOLDS = (10_000, 20, 100)  # allocations between collections of the youngest objects, and so on
 KEEP_BYTES = by_memory(MIB, 256 * MIB)  # freed memory that is kept for the next batch
+_KEEP_BYTES_CROWDED = min(4 * MIB, KEEP_BYTES)
 _TOP_PAD_BYTES = by_memory(MIB, 16 * MIB)
 
 
@@ -60,6 +62,12 @@ def tune_memory() -> None:
     """Apply the settings of the garbage collector and of `malloc`."""
     gc.set_threshold(*GC_THRESHOLDS)
     system_calls.keep_freed_memory(KEEP_BYTES, pad_bytes=_TOP_PAD_BYTES)
+
+
+def set_crowded(is_crowded: bool) -> None:
+    """Have `malloc` return large blocks at once, for as long as a store's state leaves no room for them."""
+    kept_bytes = _KEEP_BYTES_CROWDED if is_crowded else KEEP_BYTES
+    system_calls.keep_freed_memory(kept_bytes, pad_bytes=min(kept_bytes, _TOP_PAD_BYTES))
 
 
 def settle() -> None:

@@ -87,7 +87,7 @@ class CapacityWatch:
         self._set_spillable_bytes = set_spillable_bytes
         self._spawn = spawn
         self._names_max = names_max
-        self._is_spilling_behind = False  # at the last count
+        self._is_spilling_behind = self._is_crowded = False  # at the last count
         self._samples = self._saved = Samples()
         self._disk_lock = asyncio.Lock()
         self._measuring: asyncio.Future[None] | None = None  # shared by concurrent status calls
@@ -179,6 +179,9 @@ class CapacityWatch:
                 spillable, cell_bytes=use.kinds["cells"], id_bytes=use.kinds["event_ids"]
             )
             self._ports.on_spilling_behind(self._is_spilling_behind)
+        if self._is_crowded != memory_budget.is_crowded(self._memory_bytes, sum(use.kinds.values())):
+            self._is_crowded = not self._is_crowded
+            self._ports.on_crowded(self._is_crowded)
         self.refused = rules.decide_refusals(use, self._memory_limits(), self.refused)
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the refusal, and saves `has_fitted`

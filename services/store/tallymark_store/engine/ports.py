@@ -82,6 +82,7 @@ class Ports(msgspec.Struct, frozen=True, kw_only=True):
     machine_memory: Callable[[], tuple[int, int]] = lambda: (0, 0)
     # Hears whether much more state is in memory than the budgets allow.
     on_spilling_behind: Callable[[bool], None] = lambda _: None
+    on_crowded: Callable[[bool], None] = lambda _: None  # hears when `memory_budget.is_crowded` changes
     moving: Moving = STAYING  # says when the cluster is closed for a move
 
     def new_id(self) -> str:
