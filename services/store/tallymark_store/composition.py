@@ -415,12 +415,14 @@ def _make_calls(
     return calls, read_threads, threshold_watch, recounts, levels
 
 
-def _divide_memory(spilling: Spilling, id_budget: IdBudget, archiving: Archiving, size_bytes: int) -> None:
-    """Divide `size_bytes` of memory among the kinds of spillable state."""
+def _divide_memory(
+    spilling: Spilling, id_budget: IdBudget, archiving: Archiving, size_bytes: int, cell_bytes: int
+) -> None:
+    """Divide `size_bytes` of memory among the kinds of spillable state. Cells now take `cell_bytes`."""
     spilling.use_budgets(
         memory_budget.cell_budget(size_bytes) or 0, memory_budget.alert_budget(size_bytes) or 0
     )
-    id_budget.limit_bytes = memory_budget.event_id_budget(size_bytes)
+    id_budget.limit_bytes = memory_budget.event_id_budget(size_bytes, cell_bytes)
     if archiving.archiver is not None:
         archiving.archiver.reader_memory.set_budget(memory_budget.footer_budget(size_bytes))
 

@@ -10,6 +10,9 @@ eighth of the limit.
     a sixteenth  parsed footers of archive files, at most 256 MiB (`archive.reader`)
     the rest     work in progress: reads, merges, checkpoints
 
+A checkpoint copies a partition's cells. The cells, that copy and the event ids share three quarters, so the
+ids' budget falls to an eighth as the cells fill their half.
+
 Dimension values move to files once they take a thirty-second of the limit (`checkpoints.dimension_budget`).
 
 Memory freed by spilling is reused for new data. It returns to the system only when its budget shrinks.
@@ -32,6 +35,7 @@ _DEFAULT_SPILLABLE_BYTES = size_by_memory(80 * MIB, TOTAL_BYTES // 2)
 # Each budget is the spillable memory divided by its divisor.
 _CELLS_DIVISOR = 2
 _IDS_DIVISOR = 4
+_IDS_MIN_DIVISOR = 8
 _ALERTS_DIVISOR = 8
 _FOOTERS_DIVISOR = 16
 _SPILLABLE_MIN_DIVISOR = 8
@@ -101,10 +105,14 @@ def is_crowded(limit_bytes: int | None, state_bytes: int) -> bool:
     return limit_bytes is not None and state_bytes >= max(limit_bytes * 2 // 5, _CROWDED_BYTES_MIN)
 
 
-def event_id_budget(setting: int) -> int | None:
-    """Return the budget for remembered event ids; None if there is no limit."""
+def event_id_budget(setting: int, cell_bytes: int = 0) -> int | None:
+    """Return the budget for remembered event ids, beside so many cells; None if there is no limit."""
     memory = spillable_max(setting)
-    return None if memory is None else memory // _IDS_DIVISOR
+    if memory is None:
+        return None
+    with_copy = cell_bytes * 4 // 3  # of one of four partitions, with its buffers
+    left = memory // _CELLS_DIVISOR + memory // _IDS_DIVISOR - with_copy
+    return max(min(left, memory // _IDS_DIVISOR), memory // _IDS_MIN_DIVISOR)
 
 
 def alert_budget(setting: int) -> int | None:

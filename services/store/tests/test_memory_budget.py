@@ -63,6 +63,11 @@ def test_only_a_large_state_near_its_limit_is_crowded() -> None:
     assert not memory_budget.is_crowded(None, 100 * gib)
 
 
+def test_event_ids_make_room_for_many_cells() -> None:
+    budgets = [memory_budget.event_id_budget(1_200, cells) for cells in (0, 450, 510, 600, 900)]
+    assert budgets == [300, 300, 220, 150, 150]
+
+
 def test_the_lowest_limit_of_all_groups_around_a_service_counts(tmp_path: Path) -> None:
     """A store under systemd's `MemoryMax=` would else use half of the machine's memory, and be killed for
     it.

@@ -54,7 +54,7 @@ class CapacityWatch:
         disk: the store's folder.
         memory_bytes: the setting of that name.
         names_max: the most account names of one partition.
-        set_spillable_bytes: receives the memory that is left for the budgets of spillable state.
+        set_spillable_bytes: receives the memory that is left for spillable state, and the size of the cells.
         spawn: runs a coroutine until the store stops.
 
     Attributes:
@@ -70,7 +70,7 @@ class CapacityWatch:
         *,
         memory_bytes: int,
         names_max: int,
-        set_spillable_bytes: Callable[[int], None],
+        set_spillable_bytes: Callable[[int, int], None],
         spawn: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
         self.limit_bytes = memory_budget.unspillable_limit(memory_bytes)
@@ -174,7 +174,7 @@ class CapacityWatch:
         if self._spillable_max is not None:
             limit = self._memory_bytes if self._samples.has_fitted else self._memory_limits().in_force
             spillable = memory_budget.spillable_bytes(self._spillable_max, limit, use.unbudgeted_bytes)
-            self._set_spillable_bytes(spillable)
+            self._set_spillable_bytes(spillable, use.kinds["cells"])
             self._is_spilling_behind = memory_budget.is_spilling_behind(
                 spillable, cell_bytes=use.kinds["cells"], id_bytes=use.kinds["event_ids"]
             )
