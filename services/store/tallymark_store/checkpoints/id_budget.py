@@ -1,8 +1,9 @@
 """The memory budget for a store's event ids, and the choice of ids to spill.
 
 Pure. The budget covers all partitions: their tables, plus the memory overhead of spilled id files, which
-can't be freed. When the budget is exceeded, every partition frees the same fraction of its memory, until
-usage is down to four fifths of the budget.
+can't be freed. Beyond four fifths of the budget, each checkpoint spills its partition's part of the excess.
+Beyond the whole budget, checkpoints are due at once. Both rules count an id at its largest size, so that a
+checkpoint which is due for the ids also spills some.
 """
 
 from __future__ import annotations
@@ -15,6 +16,10 @@ from tallymark_store.partition.dedup import DedupIndex
 _TABLE_BYTES = 48  # the most memory that an id uses in the in-memory hash table
 # In-memory ids below this size never trigger an early checkpoint.
 _DUE_BYTES_MIN = by_memory(12 * MIB, 48 * MIB)
+
+
+def _counted_bytes(index: DedupIndex) -> int:
+    return max(index.memory_bytes, len(index) * _TABLE_BYTES + index.file_memory_bytes)
 
 
 class IdBudget:
@@ -33,12 +38,12 @@ class IdBudget:
             files += index.file_memory_bytes
         return table > max(self.limit_bytes - files, _DUE_BYTES_MIN)
 
-    def is_exceeded(self, indexes: Iterable[DedupIndex]) -> bool:
-        """Return whether ids must be spilled."""
-        return self.limit_bytes is not None and sum(x.memory_bytes for x in indexes) > self.limit_bytes
+    def should_spill(self, indexes: Iterable[DedupIndex]) -> bool:
+        """Return whether a checkpoint must spill ids."""
+        return self.limit_bytes is not None and sum(map(_counted_bytes, indexes)) > self.limit_bytes * 4 // 5
 
     def spill_end(
-        self, index: DedupIndex, indexes: Iterable[DedupIndex], files: Sequence[tuple[int, int]]
+        self, index: DedupIndex, indexes: Sequence[DedupIndex], files: Sequence[tuple[int, int]]
     ) -> int:
         """Return the offset below which a partition's ids must be spilled.
 
@@ -49,12 +54,10 @@ class IdBudget:
                 ascending.
         """
         end = index.spilled_end
-        if self.limit_bytes is None:
+        if self.limit_bytes is None or not self.should_spill(indexes):
             return end
-        total = sum(x.memory_bytes for x in indexes)
-        if total <= self.limit_bytes:
-            return end
-        target = self.limit_bytes * 4 // 5 * index.memory_bytes // max(total, 1) - index.file_memory_bytes
+        total = sum(map(_counted_bytes, indexes))
+        target = self.limit_bytes * 4 // 5 * _counted_bytes(index) // total - index.file_memory_bytes
         held = len(index)
         for file_end, count in files:
             if file_end <= end:

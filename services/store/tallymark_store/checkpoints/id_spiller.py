@@ -55,7 +55,7 @@ class IdSpilling:
         # Memory may have the only intact copy of these ids.
         is_suspect = partition.needs_log or any(name in partition.damaged_files for name, _, _ in resident)
         try:
-            if self._budget.is_exceeded(indexes) and not is_suspect:
+            if self._budget.should_spill(indexes) and not is_suspect:
                 counts = await self._offload(id_counts, disk, manifest, resident)
                 ends = [file_end for _, _, file_end in resident]
                 end = self._budget.spill_end(dedup, indexes, list(zip(ends, counts, strict=True)))

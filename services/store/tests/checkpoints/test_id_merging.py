@@ -92,23 +92,31 @@ def index_of(n: int) -> DedupIndex:
 
 
 def test_the_oldest_ids_leave_memory_first() -> None:
-    """Each partition gives up its part, until ids take four fifths of the budget; within the budget all ids
-    stay.
-    """
+    """Each partition gives up its part, until ids take four fifths of the budget; below that all ids stay."""
     a, b = index_of(100_000), index_of(50_000)
-    total = a.memory_bytes + b.memory_bytes
+    total = max(a.memory_bytes, 100_000 * 48) + max(b.memory_bytes, 50_000 * 48)
     files = [(20_000 * i, 20_000) for i in range(1, 6)]
     assert IdBudget(None).spill_end(a, [a, b], files) == 0
-    assert IdBudget(total).spill_end(a, [a, b], files) == 0
-    assert not IdBudget(total).is_exceeded([a, b])
+    assert IdBudget(total * 5 // 4 + 2).spill_end(a, [a, b], files) == 0
+    assert not IdBudget(total * 5 // 4 + 2).should_spill([a, b])
     budget = IdBudget(total - 1)
-    assert budget.is_exceeded([a, b])
+    assert budget.should_spill([a, b])
     end = budget.spill_end(a, [a, b], files)
     assert 0 < end < 100_000
-    assert (100_000 - end) * 48 <= (total - 1) * 4 // 5 * a.memory_bytes // total < (120_000 - end) * 48
+    part = (total - 1) * 4 // 5 * max(a.memory_bytes, 100_000 * 48) // total
+    assert (100_000 - end) * 48 <= part < (120_000 - end) * 48
     assert IdBudget(0).spill_end(a, [a, b], files) == 100_000
     assert not IdBudget(0).is_full([a, b]), "a few ids are not worth a checkpoint"
     assert not IdBudget(None).is_full([a, b])
+
+
+def test_a_checkpoint_that_is_due_for_the_ids_spills_some() -> None:
+    """Otherwise the next checkpoint would be due at once."""
+    index = index_of(1_200_000)
+    budget = IdBudget(1_200_000 * 48 - 1)
+    assert index.memory_bytes < 1_200_000 * 48 - 1, "the table is denser than the estimate"
+    assert budget.is_full([index])
+    assert budget.spill_end(index, [index], [(100_000 * i, 100_000) for i in range(1, 13)]) == 300_000
 
 
 def test_a_start_takes_the_newest_ids_into_memory() -> None:
