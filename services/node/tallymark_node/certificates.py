@@ -21,6 +21,18 @@ AUTHORITY_FILE: Final = "ca.pem"
 AUTHORITY_KEY_FILE: Final = "ca-key.pem"
 _LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 _BEGIN_BEFORE: Final = dt.timedelta(hours=1)  # for machines whose clocks are behind
+# Strict clients, such as Python's, refuse an authority that doesn't name the usage of its key.
+_AUTHORITY_USAGE: Final = x509.KeyUsage(
+    key_cert_sign=True,
+    crl_sign=True,
+    digital_signature=False,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    encipher_only=False,
+    decipher_only=False,
+)
 
 
 def make(folder: Path, hosts: Sequence[str], now: dt.datetime) -> list[Path]:
@@ -51,6 +63,7 @@ def make(folder: Path, hosts: Sequence[str], now: dt.datetime) -> list[Path]:
         certificate = (
             _begun(name, name, key, now, AUTHORITY_DAYS)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+            .add_extension(_AUTHORITY_USAGE, critical=True)
             .sign(key, hashes.SHA256())
         )
         _write(authority_key_file, _text_of(key), secret=True)

@@ -80,7 +80,7 @@ def _identity_for_urls(addresses: Sequence[str], key: str, tls: Tls | None) -> I
 def _host_of(address: str) -> str:
     try:
         return split_address(address)[0]
-    except (ValueError, AttributeError):
+    except ValueError, AttributeError:
         return ""  # the client says what is wrong with it
 
 
@@ -92,6 +92,9 @@ def _context(tls: Tls | None) -> ssl.SSLContext | None:
     if tls is True:
         return ssl.create_default_context()
     try:
-        return ssl.create_default_context(cafile=str(tls))
+        context = ssl.create_default_context(cafile=str(tls))
     except (OSError, ValueError) as error:
         raise InvalidRequestError(f"the certificate authority in {tls} can't be used: {error}") from None
+    # A private authority often doesn't name the usage of its key. Signatures, dates and hosts are checked.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context

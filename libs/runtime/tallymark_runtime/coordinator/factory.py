@@ -43,7 +43,9 @@ class EtcdFiles(msgspec.Struct, frozen=True, kw_only=True):
         """
         if not self.authority:
             return None
+        # As between nodes, a private authority needn't name the usage of its key.
         context = ssl.create_default_context()
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.set_alpn_protocols(["h2"])
         load_authority(context, self.authority)
         return CertificateFiles(self.certificate, self.key).use_in(context) if self.certificate else context

@@ -4,17 +4,21 @@ import asyncio
 import contextlib
 import http.client
 import os
+import shutil
 import socket
 import ssl
 
 import pytest
 from click.testing import CliRunner
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from tallymark import AsyncClient, Event, InvalidRequestError, MetricSchema, NotAllowedError, UnavailableError
 from tallymark_node import dev, run
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
 from tallymark_protocol.periods.boundaries import current_month
+from tallymark_runtime.coordinator.factory import EtcdFiles
 from tallymark_runtime.network.tls import CertificateFiles, server_context
 
 
@@ -43,6 +47,32 @@ def settings_of(files, data, node="a", **others):
         tls_ca=str(files / "ca.pem"),
         **others,
     )
+
+
+@pytest.mark.ci
+async def test_an_authority_need_not_name_the_usage_of_its_key(files, tmp_path):
+    """Python's default context refuses such an authority. Running clusters have one."""
+    folder = shutil.copytree(files, tmp_path / "tls")
+    made = x509.load_pem_x509_certificate((folder / "ca.pem").read_bytes())
+    key = serialization.load_pem_private_key((folder / "ca-key.pem").read_bytes(), None)
+    plain = x509.CertificateBuilder(
+        made.issuer,
+        made.subject,
+        key.public_key(),
+        made.serial_number,
+        made.not_valid_before_utc,
+        made.not_valid_after_utc,
+        [one for one in made.extensions if not isinstance(one.value, x509.KeyUsage)],
+    ).sign(key, hashes.SHA256())
+    (folder / "ca.pem").write_bytes(plain.public_bytes(serialization.Encoding.PEM))
+    authority = str(folder / "ca.pem")
+    async with dev.running(settings_of(folder, tmp_path / "data")) as node:
+        async with AsyncClient(node.address, tls=authority) as client:
+            await client.metrics.create(MetricSchema(code="calls"))
+        host, _, port = node.address.rpartition(":")
+        _, writer = await asyncio.open_connection(host, port, ssl=EtcdFiles(authority=authority).context())
+        writer.close()
+        await writer.wait_closed()
 
 
 @pytest.mark.ci
