@@ -21,19 +21,12 @@ export ZIG_GLOBAL_CACHE_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/zig
 help: ## what there is
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-15s %s\n", $$1, $$2 }'
 
-# Debian splits ensurepip off into python3-venv; a machine with plain Python gets it here.
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "Tallymark needs Python 3.11 or newer; set PYTHON=/path/to/python3.11 (on macOS: brew install python@3.13, then PYTHON=python3.13)"; exit 1; }
-	@$(PYTHON) -m venv $(VENV) 2>/dev/null || { rm -rf $(VENV); \
-		SUDO=$$(test $$(id -u) = 0 || echo sudo); \
-		command -v apt-get >/dev/null && echo "installing python3-venv" && \
-		$$SUDO apt-get update -q && $$SUDO apt-get install -y -q --no-install-recommends python3-venv; \
-		$(PYTHON) -m venv $(VENV); }
+	@.ci/make-venv $(VENV) $(PYTHON) $(UV_VERSION)
 
 # uv chooses among all versions of some 140 packages in seconds; the pip of a distribution takes minutes. Where only
 # pip's settings name the package index, uv finds nothing, and pip installs the packages.
-UV_VERSION := 0.13.15
+UV_VERSION := 0.14.1
 UV = $(BIN)/python -m pip install -q uv==$(UV_VERSION) && $(BIN)/uv
 define install
 	@{ $(UV) pip install -q --python $(1)/bin/python $(2); } || \
@@ -188,7 +181,7 @@ node: ## install Node.js, in which tests run the JavaScript client, where there 
 	@.ci/install-node
 
 .PHONY: kubectl pythons
-pythons: $(VENV)/.test ## find or install the versions of Python that the package names: Debian's, pyenv's and conda-forge's
+pythons: $(VENV)/.test ## find or install the builds of the Python that the package names: Debian's, pyenv's and conda-forge's
 	@.ci/install-pythons
 
 kubectl: | $(BIN)/python ## install kubectl into .tools, which renders the Kubernetes manifests in tests

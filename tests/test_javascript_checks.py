@@ -89,7 +89,7 @@ def test_fixing_changes_only_new_files(tmp_path):
 
 def test_the_check_has_the_typescript_of_the_clients_tests():
     own, other = (
-        json.loads((ROOT / folder / "package.json").read_text())["dependencies"]["typescript"]
+        json.loads((ROOT / folder / "package.json").read_text())["dependencies"]
         for folder in ("tools/javascript", "tests/clients/programs")
     )
-    assert own == other
+    assert other["typescript-7"] == f"npm:typescript@{own['typescript']}"

@@ -21,6 +21,12 @@ jobs:
         with:
           fetch-depth: 0 # the demo meters the history
           persist-credentials: false
+      - uses: actions/setup-python@v6.2.0
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-node@v6.2.0
+        with:
+          node-version: "26"
       - run: make ci
 
   macos:
@@ -33,5 +39,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6.2.0
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: make demo test

@@ -17,4 +17,10 @@ jobs:
         with:
           fetch-depth: 0 # the demo meters the history
           persist-credentials: false
+      - uses: actions/setup-python@v6.2.0
+        with:
+          python-version: "3.15"
+      - uses: actions/setup-node@v6.2.0
+        with:
+          node-version: "26"
       - run: make test-long MINUTES=180

@@ -30,7 +30,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6.2.0
         with:
-          python-version: "3.13"
+          python-version: "3.15"
       - run: make try-release TAG="$GITHUB_REF_NAME"
         env:
           GH_TOKEN: ${{ github.token }}

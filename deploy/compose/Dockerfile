@@ -4,7 +4,7 @@
 #
 # Wheels that lie in deploy/compose/wheels/ are used instead of the package index, so that a build needs no network.
 # No feature of BuildKit is needed, and none is in the way.
-ARG BASE_IMAGE=python:3.11-slim-bookworm
+ARG BASE_IMAGE=python:3.15-slim-bookworm
 
 FROM ${BASE_IMAGE} AS build
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore

@@ -38,7 +38,7 @@ x-tallymark: &tallymark
     context: ../..
     dockerfile: deploy/compose/Dockerfile
     args:
-      BASE_IMAGE: ${BASE_IMAGE:-python:3.11-slim-bookworm}
+      BASE_IMAGE: ${BASE_IMAGE:-python:3.15-slim-bookworm}
   init: true
   restart: unless-stopped
   # SIGTERM hands leaderships over, answers what is under way and syncs; what isn't done by then is killed, safely.

@@ -82,7 +82,7 @@ def main() -> int:
         program = Path(folder, "fuzz")
         try:
             build_targets(program, ("clang",), has_engine=True)
-        except (compiling.CompileError, FileNotFoundError):
+        except compiling.CompileError, FileNotFoundError:
             build_targets(program)
             return _loop(program, args.target, args.seconds, args.seed, found)
         inputs = Path(folder, "inputs")

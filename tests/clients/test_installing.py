@@ -1,8 +1,7 @@
 """Installations: the SDK beside other packages, at both ends of the versions that it names; the wheels; each
-version of Python.
+build of Python.
 """
 
-import os
 import platform
 import re
 import struct
@@ -24,15 +23,6 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
 OLDEST = [name.partition(",")[0].replace(">=", "==") for name in PROJECT["dependencies"]]
 PYTHONS = re.findall(r"Python :: (3\.\d+)", "\n".join(PROJECT["classifiers"]))
-# The SDK, a server behind its HTTP API, and a cluster under faults: the code that depends most on asyncio's
-# version.
-ON_EVERY_PYTHON = [
-    "libs/client",
-    "libs/framing",
-    "services/api/tests/test_api_routes.py",
-    "services/api/tests/test_api_file_limits.py",
-    "tests/sim/calls/test_sim_calls.py::test_sim_calls",
-]
 PROGRAM = """
 import asyncio, pathlib, sys
 import google.cloud.storage
@@ -42,7 +32,7 @@ for kind, text in blocks_of(pathlib.Path(sys.argv[1]).read_text()):
     if kind == "python":
         asyncio.run(run_python(text, sys.argv[2]))
 """
-# `make pythons` links them, as `debian-3.11` or `conda-forge-3.14`.
+# `make pythons` links them, as `debian-3.15` or `conda-forge-3.15`.
 BUILDS = sorted(path.name for path in ROOT.glob(".tools/pythons/*-3.*"))
 QUICKSTART = """
 import asyncio, pathlib, sys, types
@@ -107,7 +97,7 @@ def check_library_of_macos(library):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("version", rest_for_release(PYTHONS, 1))
+@pytest.mark.parametrize("version", PYTHONS)
 async def test_all_packages_have_wheels_for_macos(version):
     """So `make demo` and `make test` compile nothing there but the core."""
     target = ["--python-platform=aarch64-apple-darwin", f"--python-version={version}", "--only-binary=:all:"]
@@ -142,26 +132,6 @@ async def test_the_wheels_need_old_systems_only_and_serve_without_the_packages_o
             command, "backup", "s3://bucket/backup", "--server", address, cwd=tmp_path
         ) as backup:
             assert b"pip install '.[server]'" in (await backup.communicate())[0]
-
-
-@pytest.mark.release
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", sorted(set(PYTHONS) - {"{}.{}".format(*sys.version_info)}))
-async def test_another_version_of_python_passes_the_tests(tmp_path, version):
-    needed = re.compile("(hypothesis|psutil|pytest(-asyncio|-timeout)?)==")
-    tools = filter(needed.match, PROJECT["optional-dependencies"]["test"])
-    # The pip of one Python need not run on a later one.
-    uv, python = [sys.executable, "-m", "uv"], tmp_path / "bin/python"
-    await run(*uv, "venv", "--python", ROOT / ".tools/pythons" / version, tmp_path, cwd=ROOT)
-    await run(*uv, "pip", "install", "--python", python, ".[local]", *tools, cwd=ROOT, TALLYMARK_CORE="0")
-    # The checkout has a compiled core.
-    sources = os.pathsep.join(
-        str(ROOT / folder) for folder in PYPROJECT["tool"]["hatch"]["build"]["dev-mode-dirs"]
-    )
-    printed = await run(
-        python, "-m", "pytest", "--tier=quick,ci", *ON_EVERY_PYTHON, cwd=ROOT, PYTHONPATH=sources
-    )
-    assert f"Python {version}." in printed
 
 
 @pytest.mark.release

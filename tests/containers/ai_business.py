@@ -104,7 +104,12 @@ class Business:
 
     async def _call_as_subscribers(self, callers):
         members = list(
-            map(member, callers.tolist(), self._rng.integers(_MEMBERS, size=len(callers)).tolist())
+            map(
+                member,
+                callers.tolist(),
+                self._rng.integers(_MEMBERS, size=len(callers)).tolist(),
+                strict=True,
+            )
         )
         accounts = np.array(self._accounts, np.uint64)[callers]
         costs = await self._call(accounts, members, self._usual_tokens[callers])

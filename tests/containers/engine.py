@@ -29,7 +29,7 @@ IMAGE = "tallymark-test:latest"
 EARLIER_IMAGE = "tallymark-test-earlier:f14e689"
 EARLIER_SOURCES = ROOT / ".tools" / "f14e689"
 ETCD_IMAGE = "tallymark-test-etcd:bookworm"
-BASE_IMAGE = "tallymark-test-base:bookworm"
+BASE_IMAGE = "tallymark-test-base:3.15"
 PROJECT = "tallymark-test"  # of compose, which labels what it makes
 LABEL = "tallymark.test"
 LABELS = (f"{LABEL}=1", f"com.docker.compose.project={PROJECT}")

@@ -137,7 +137,7 @@ class Pod:
                     return True
                 async with aiohttp.request("GET", f"http://{self.address}:{port}{action['path']}") as answer:
                     return answer.status < 400
-        except (OSError, aiohttp.ClientError):
+        except OSError, aiohttp.ClientError:
             return False
 
     def run(self, command: list[str]) -> str:

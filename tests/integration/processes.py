@@ -37,7 +37,7 @@ def _is_halted(pid: int) -> bool:
         threads = list(Path(f"/proc/{pid}/task").iterdir())
         # The state comes after the name, which is in brackets and may have any characters.
         states = [(thread / "stat").read_text().rpartition(")")[2].split()[0] for thread in threads]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return not Path(f"/proc/{pid}").exists()
     return all(state in "TtZX" for state in states)
 

@@ -33,6 +33,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from tallymark_runtime.system.system_calls import CAN_FORK_WORKERS
 
 _REQUEST_BYTES_MAX = 64 * 1024  # a start's arguments and environment
@@ -71,9 +73,9 @@ class _Forked:
         self._keeper.settimeout(_FIRST_SECONDS_MAX)
         self.pid = int(self._line())
         self._keeper.settimeout(None)
-        self._pidfd = -1
-        with contextlib.suppress(ProcessLookupError):  # the process has ended already
-            self._pidfd = os.pidfd_open(self.pid)
+        self._process = None  # psutil signals no other process that has got the same pid
+        with contextlib.suppress(psutil.NoSuchProcess):  # the process has ended already
+            self._process = psutil.Process(self.pid)
 
     def _line(self) -> str:
         found = b""
@@ -98,22 +100,19 @@ class _Forked:
         try:
             if self.returncode is None and not select.select([self._keeper], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired(str(self.pid), timeout or 0.0)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             assert self.returncode is not None, "another waiting thread has closed the socket"
         with self._told:
             if self.returncode is None:
                 self.returncode = os.waitstatus_to_exitcode(int(self._line()))
                 self._keeper.close()
-                if self._pidfd >= 0:
-                    os.close(self._pidfd)
-                    self._pidfd = -1
         return self.returncode
 
     def send_signal(self, number: int) -> None:
         """Send a signal, if it has not ended."""
-        if self.poll() is None and self._pidfd >= 0:
-            with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, number)
+        if self.poll() is None and self._process is not None:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                self._process.send_signal(number)
 
     def kill(self) -> None:
         """Send SIGKILL."""

@@ -2,8 +2,7 @@
 
 usage: python tests/integration/releases.py [COMMIT ...]   (prints each release's `tallymark` command)
 
-An environment has the release's wheel, and those of its pinned libraries that the tests' own environment
-lacks. It borrows the other libraries, which saves a minute and half a gigabyte for each release.
+An environment has the release's wheel and its pinned libraries, whose files uv shares between environments.
 """
 
 import asyncio
@@ -11,12 +10,9 @@ import contextlib
 import fcntl
 import os
 import re
-import shutil
 import subprocess
 import sys
-import sysconfig
 import tempfile
-import venv
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -24,34 +20,29 @@ ROOT = Path(__file__).parents[2]
 # By released commit, the newest first. All but the first have the version 0.1.0.
 FORMATS = {"d570e86": 14, "d807c8b": 13, "09f8bc5": 12, "9ef5689": 11, "f14e689": 5, "b82e97c": 1}
 LAST, *EARLIER = FORMATS
+PYTHON = "3.11"  # which every release supports; uv downloads it if the machine has none
 
 
 def command_of(commit: str) -> Path:
     """Return the `tallymark` command of a release, with its `python` beside it. Install it if needed."""
     environment = (ROOT / ".tools" / "releases" / commit).resolve()
     environment.parent.mkdir(parents=True, exist_ok=True)
-    stamp = environment / "installed"  # the folder of the borrowed libraries, and then their pins
-    pins = re.findall(r'"(\S+==\S+)"', (ROOT / "pyproject.toml").read_text())
+    stamp = environment / f"installed-{PYTHON}"
     with environment.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        borrowed, *pinned = stamp.read_text().splitlines() if stamp.exists() else [""]
-        if pinned != pins or not Path(borrowed).is_dir():
-            borrowed = sysconfig.get_path("purelib")
-            _install(commit, environment, borrowed)
-            stamp.write_text("\n".join([borrowed, *pins]))
+        if not stamp.exists():
+            _install(commit, environment)
+            stamp.touch()
     return environment / "bin" / "tallymark"
 
 
-def _install(commit: str, environment: Path, borrowed: str) -> None:
-    shutil.rmtree(environment, ignore_errors=True)
-    venv.create(environment, symlinks=True)
-    # Python doesn't read the `.pth` files of a folder that a `.pth` file names, so today's source stays out.
-    (next(environment.glob("lib/*/site-packages")) / "borrowed.pth").write_text(borrowed)
+def _install(commit: str, environment: Path) -> None:
+    uv = [sys.executable, "-m", "uv", "--quiet"]
+    subprocess.run([*uv, "venv", "--clear", "--no-project", "--python", PYTHON, environment], check=True)
     with tempfile.TemporaryDirectory() as source:
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
         subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
-        pip = [environment / "bin" / "python", "-m", "pip", "--quiet", "--disable-pip-version-check"]
-        subprocess.run([*pip, "install", f"{source}[server]"], check=True)
+        subprocess.run([*uv, "pip", "install", "--python", environment, f"{source}[server]"], check=True)
 
 
 def contents(folder: Path) -> dict[Path, bytes | None]:

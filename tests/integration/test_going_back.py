@@ -43,7 +43,6 @@ def tallymark(*arguments: object) -> None:
 async def make_folders(root: Path) -> None:
     """Make a backup and a folder of each kind from data of the last release."""
     with tarfile.open(Path(__file__).parent / "released" / f"format-{FORMATS[LAST]}.tar.xz") as stored:
-        stored.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
         stored.extractall(root / "upgraded")
     # The first start ends between the mark of the coordinator's state and the mark of the store.
     shutil.copytree(root / "upgraded", root / "interrupted")

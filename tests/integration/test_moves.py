@@ -187,7 +187,6 @@ async def test_an_sdk_repeats_its_chunks_after_a_move(release: str, tmp_path: Pa
     environment = dict(os.environ)
     if release != "present":
         with tarfile.open(Path(__file__).parent / "released" / f"{release}-programs.tar.xz") as programs:
-            programs.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
             programs.extractall(tmp_path / "programs")
         environment["PYTHONPATH"] = os.pathsep.join(map(str, (tmp_path / "programs").glob("libs/*")))
     settings = {"host": own_host(), "port": 7401, "api_port": 0}

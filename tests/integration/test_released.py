@@ -40,7 +40,6 @@ async def started(name: str, folder: Path) -> Server:
     """Return a running server with a release's data."""
     data = folder / "data"
     with tarfile.open(FOLDER / f"{name}.tar.xz") as stored:
-        stored.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
         stored.extractall(data)
     server = Server(data, log=folder / "log")
     if name.endswith(("-erased", "-moved")):

@@ -59,7 +59,6 @@ async def _beside(client: AsyncClient, knows_joins: bool) -> None:
 @pytest.mark.parametrize("archive", ["f14e689-programs", "9ef5689-sdk"])
 async def test_both_ways_count_once(archive, server, tmp_path):
     with tarfile.open(FOLDER / f"{archive}.tar.xz") as stored:
-        stored.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
         stored.extractall(tmp_path / "release")
     path = os.pathsep.join(
         str(tmp_path / "release" / "libs" / one) for one in ("client", "protocol", "framing")

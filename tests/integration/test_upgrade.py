@@ -43,7 +43,6 @@ def earlier(tmp_path_factory) -> str:
     """Return the PYTHONPATH of the earlier release, with its native core."""
     folder = tmp_path_factory.mktemp("earlier")
     with tarfile.open(PROGRAMS) as programs:
-        programs.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
         programs.extractall(folder)
     subprocess.run([sys.executable, folder / "libs" / "core" / "compiling.py"], check=True)
     return os.pathsep.join(str(path) for path in sorted([*folder.glob("libs/*"), *folder.glob("services/*")]))

@@ -10,6 +10,7 @@ from unittest import mock
 
 import hypothesis
 import pytest
+from hypothesis.internal import entropy
 from hypothesis.internal.conjecture import providers
 
 DIVISOR = 4  # the short form tries one in so many examples
@@ -20,6 +21,8 @@ hypothesis.settings.load_profile("tallymark")
 # Hypothesis would mix in the constants of all imported modules. A test's examples would then depend on the
 # tests before it.
 providers._get_local_constants = lambda: providers._local_constants
+# After `gc.freeze`, Hypothesis would find no reference to its generator, and warn.
+entropy._ensure_hypothesis_global_random()
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

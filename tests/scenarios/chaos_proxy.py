@@ -84,7 +84,7 @@ class ChaosProxy:
                     way.cancel()
                 await asyncio.gather(*ways, return_exceptions=True)
                 self._tasks.difference_update(ways)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # a lost connection counts as cut
         finally:
             for end in (writer, onward):

@@ -6,13 +6,12 @@ import asyncio
 import itertools
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from tallymark_runtime.system.loops import new_event_loop
 
-T = TypeVar("T")
 Call = Callable[[int], Awaitable[int]]  # gets its number, and returns how many events it stored
 
 WARM_SECONDS = 1.0  # not counted
@@ -38,7 +37,7 @@ class Load(msgspec.Struct):
         return self.calls / self.seconds
 
 
-def run_with_uvloop(main: Coroutine[Any, Any, T]) -> T:
+def run_with_uvloop[T](main: Coroutine[Any, Any, T]) -> T:
     """Do as `asyncio.run`, with uvloop if it is installed."""
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         return runner.run(main)

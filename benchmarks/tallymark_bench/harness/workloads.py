@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 
@@ -16,15 +16,11 @@ from tallymark_bench.harness.figures import BATCH, Figure
 from tallymark_bench.harness.measured_cluster import ClusterTarget
 from tallymark_bench.harness.measured_server import TALLYMARK, Target
 
-T = TypeVar("T")
-Item = TypeVar("Item")
-AnyTarget = TypeVar("AnyTarget", bound=Target | ClusterTarget)
-
 _CALLS_AT_ONCE: Final = 256
 
 
 @contextlib.asynccontextmanager
-async def connected(
+async def connected[AnyTarget: Target | ClusterTarget](
     running: contextlib.AbstractContextManager[AnyTarget],
     *metrics: MetricSchema,
     timeout: float = TIMEOUT_SECONDS,
@@ -43,7 +39,7 @@ async def store_all(client: AsyncClient, events: list[Event]) -> None:
         assert (await client.ingest(events[first : first + BATCH])).ok, "all events are stored"
 
 
-async def for_each(call: Callable[[Item], Awaitable[T]], items: Sequence[Item]) -> list[T]:
+async def for_each[Item, T](call: Callable[[Item], Awaitable[T]], items: Sequence[Item]) -> list[T]:
     """Make a call for each item, many at a time."""
     answers: list[T] = []
     for first in range(0, len(items), _CALLS_AT_ONCE):
@@ -67,7 +63,9 @@ async def run_command(address: str, *arguments: str) -> None:
         raise RuntimeError(f"tallymark {' '.join(arguments)} has failed")
 
 
-async def during_takes(client: AsyncClient, name: str, wanted: str, call: Awaitable[T]) -> tuple[T, Figure]:
+async def during_takes[T](
+    client: AsyncClient, name: str, wanted: str, call: Awaitable[T]
+) -> tuple[T, Figure]:
     """Time a call while an event and a take are made every 10 ms. Return its result and its row.
 
     The take is of the metric `tokens`, and the event of `bytes`.

@@ -12,11 +12,8 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from tallymark_bench.harness.measured_server import READY_SECONDS_MAX, wait_or_kill
-
-T = TypeVar("T")
 
 _POLL_S = 0.02
 
@@ -33,7 +30,7 @@ class PrivateServer:
         self.process = process
         self.log = log
 
-    async def wait_connected(
+    async def wait_connected[T](
         self, connect: Callable[[], Awaitable[T]], refusals: tuple[type[Exception], ...]
     ) -> T:
         """Return what `connect` returns once the server accepts it.

@@ -12,7 +12,7 @@ import random
 import weakref
 from collections.abc import AsyncIterator, Callable, Sequence
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 from tallymark import hosts
 from tallymark.cluster.accounts import AsyncAccounts
@@ -61,7 +61,6 @@ from tallymark_protocol.errors import TallymarkError
 
 __all__ = ["CLOSE_SECONDS", "TIMEOUT_SECONDS", "TIMEOUT_SECONDS_MAX", "AsyncClient"]
 
-T = TypeVar("T")
 
 TIMEOUT_SECONDS: Final = 30.0
 CLOSE_SECONDS: Final = 10.0
@@ -198,7 +197,7 @@ class AsyncClient(
             self._start_tracker()  # it sends what earlier processes have left
         return self
 
-    def meter(
+    def meter[T](
         self,
         provider: T,
         feature: str,

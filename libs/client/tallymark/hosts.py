@@ -21,11 +21,9 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from tallymark_framing.system_calls import page_wiped_on_fork
-
-T = TypeVar("T")
 
 _COLLECTION_SPACING: Final = 100  # `collect_garbage` starts again after this many times its duration
 _NOT_SENT: Final = "queued usage isn't sent when the process ends, unless the program closes the client"
@@ -126,7 +124,9 @@ def new_loop() -> asyncio.AbstractEventLoop:
     class Resolver(concurrent.futures.ThreadPoolExecutor):
         """Looks host names up. Python starts no work in executors while exit handlers run."""
 
-        def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> concurrent.futures.Future[T]:
+        def submit[T](
+            self, fn: Callable[..., T], /, *args: Any, **kwargs: Any
+        ) -> concurrent.futures.Future[T]:
             try:
                 return super().submit(fn, *args, **kwargs)
             except RuntimeError:

@@ -278,6 +278,7 @@ async def test_another_loop(client):
     assert await asyncio.to_thread(elsewhere)
 
 
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 async def test_fork_renews_the_identity(client, gateway):
     """A forked child gets a new producer id, and leaves the parent's connection alone."""
     await client.ingest(Event(1, "m"))

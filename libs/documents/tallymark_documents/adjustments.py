@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from tallymark import Adjustment
-from tallymark_documents.fields.conversion import Document, convert
+from tallymark_documents.fields.conversion import convert
 from tallymark_documents.fields.kinds import Interval, MetricCode, TextOrNull, Timestamp, Units
 from tallymark_documents.plan_lines import PlanLine
 
@@ -39,7 +39,7 @@ class AdjustmentOut(ChangeOut, frozen=True, kw_only=True):
     plans: list[PlanLine]
 
 
-def adjustment_document(
+def adjustment_document[Document: msgspec.Struct](
     kind: type[Document], found: Adjustment, decimals: int | None, **given: Any
 ) -> Document:
     """Return an adjustment as an `AdjustmentOut` or its subclass. `given` is as in `convert`."""

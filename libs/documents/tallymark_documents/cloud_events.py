@@ -151,7 +151,7 @@ def _object_in(event: CloudEvent, code: str) -> dict[str, Any] | None:
             text = base64.b64decode(encoded, validate=True)
             check_event_values(text)
             data = _decoder.decode(text)
-        except (ValueError, RecursionError):  # the decoder's errors are ValueErrors as well
+        except ValueError, RecursionError:  # the decoder's errors are ValueErrors as well
             raise InvalidRequestError(
                 f"its binary data is not JSON, which {code} needs to read values from: send a JSON object as "
                 "`data`"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -35,9 +35,6 @@ class UnitDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     name: str  # A currency's code, such as USD, or a word, such as credits.
     decimals: int = 0  # Of the rates: with 9, a rate of 2500 is 0.0000025. They can't change.
-
-
-D = TypeVar("D", Draw, DrawDocument)
 
 
 class FeatureDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -91,7 +88,7 @@ def unit_of(document: FeatureDocument) -> Unit | None:
     return Unit(document.unit.name, document.unit.decimals) if document.unit else None
 
 
-def _as(kind: type[D], draw: Draw | DrawDocument) -> D:
+def _as[D: (Draw, DrawDocument)](kind: type[D], draw: Draw | DrawDocument) -> D:
     """Return a draw as the SDK or as a document has it: both leave out the fields that aren't given."""
     return msgspec.convert(msgspec.to_builtins(draw), kind)
 

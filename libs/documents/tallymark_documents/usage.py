@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal, TypeAlias
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -115,14 +115,14 @@ class Metrics(msgspec.Struct, frozen=True):
     metrics: list[Metric]
 
 
-_AMOUNT: TypeAlias = (
+_AMOUNT = (
     Annotated[
         Units,
         Meta(description="For a metric over time: the level in units at the end of the period, or now."),
     ]
     | msgspec.UnsetType
 )
-_AVERAGE: TypeAlias = (
+_AVERAGE = (
     Annotated[
         Units, Meta(description="For a metric over time: the average level in units over the elapsed period.")
     ]

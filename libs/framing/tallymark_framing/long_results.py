@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from tallymark_framing.turns import listed
 from tallymark_protocol.messages import QueryResult, Row, TotalsResult
 from tallymark_protocol.wire.codec import decode
-
-T = TypeVar("T")
 
 LONG_BYTES: Final = 128 * 1024  # of an answer's body; a shorter one is decoded at once
 _PIECE: Final = 500  # rows that are decoded at once
@@ -35,7 +33,7 @@ def _defaults(field: msgspec.structs.FieldInfo) -> tuple[Any, ...]:
 _RAW: Final[dict[type, Any]] = {kind: _with_raw_rows(kind) for kind in (TotalsResult, QueryResult)}
 
 
-async def decode_in_turns(kind: type[T], body: bytes) -> T:
+async def decode_in_turns[T](kind: type[T], body: bytes) -> T:
     """Decode an answer. Raises what `decode` raises."""
     raw = _RAW.get(kind) if len(body) > LONG_BYTES else None
     if raw is None:

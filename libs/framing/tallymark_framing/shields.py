@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shield(shared: asyncio.Future[T]) -> asyncio.Future[T]:
+def shield[T](shared: asyncio.Future[T]) -> asyncio.Future[T]:
     """Return a future with the outcome of `shared`. Cancelling it leaves `shared` alone.
 
-    From Python 3.14 on, `asyncio.shield` logs a later error of `shared` as unhandled, even if other callers
-    handle it.
+    `asyncio.shield` logs a later error of `shared` as unhandled, even if other callers handle it.
     """
     if shared.done():
         return shared

@@ -11,10 +11,8 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Generator, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 from weakref import WeakKeyDictionary
-
-T = TypeVar("T")
 
 # A take needs about four turns. uvloop counts whole milliseconds, so there this means one to two of them.
 TURN_SECONDS: Final = 0.0015
@@ -97,7 +95,7 @@ class Turns:
         return budget.until_s
 
 
-async def in_steps(steps: Generator[None, None, T]) -> T:
+async def in_steps[T](steps: Generator[None, None, T]) -> T:
     """Run a generator to its end, and return what it returns."""
     turns = Turns()
     while True:
@@ -109,7 +107,7 @@ async def in_steps(steps: Generator[None, None, T]) -> T:
         await turns.step()
 
 
-def at_once(steps: Generator[None, None, T]) -> T:
+def at_once[T](steps: Generator[None, None, T]) -> T:
     """Do as `in_steps`, without yielding to the event loop."""
     while True:
         try:
@@ -119,7 +117,7 @@ def at_once(steps: Generator[None, None, T]) -> T:
             return found
 
 
-async def listed(items: Iterable[T]) -> list[T]:
+async def listed[T](items: Iterable[T]) -> list[T]:
     """Return a list of what takes a while to make."""
     turns = Turns()
     found = []
@@ -130,7 +128,7 @@ async def listed(items: Iterable[T]) -> list[T]:
     return found
 
 
-async def ordered(items: Sequence[T]) -> list[T]:
+async def ordered[T](items: Sequence[T]) -> list[T]:
     """Return items in order, as `sorted` does."""
     turns, pieces = Turns(), []
     for at in range(0, len(items), _SORTED):

@@ -43,7 +43,7 @@ def split_url(url: str) -> ServerUrl:
         if parts.hostname and port != 0 and url.isprintable() and " " not in url:
             location = parts.netloc + parts.path.rstrip("/")
             return ServerUrl(parts.hostname, port or default_port, parts.scheme == "https", location)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         pass
     raise ValueError(
         f"{url!r} is not an address of the form host:port, or a URL such as https://usage.example.com"

@@ -11,11 +11,9 @@ import functools
 import operator
 from collections.abc import Callable, Mapping
 from decimal import Decimal
-from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias, TypeVar, get_args
+from typing import TYPE_CHECKING, Annotated, Any, Final, get_args
 
 import msgspec
-
-T = TypeVar("T")
 
 # The key of the decimals in an object's `__dict__`. Takes set it directly: `with_decimals` is too slow.
 DECIMALS_KEY: Final = "_decimals"
@@ -26,7 +24,7 @@ ScaledFloat = Annotated[float, _SCALED]  # an average of scaled integers
 # An amount of a definition. A caller may write a Decimal in units, which the SDK scales before it checks or
 # sends the definition. All other code reads an integer.
 if TYPE_CHECKING:
-    Amount: TypeAlias = int | Any
+    type Amount = int | Any
 else:
     Amount = ScaledInt
 
@@ -64,7 +62,7 @@ def in_units(v: int, decimals: int) -> Decimal:
     return Decimal(f"-{digits}" if v < 0 else digits)
 
 
-def with_decimals(result: T, decimals: Decimals) -> T:
+def with_decimals[T](result: T, decimals: Decimals) -> T:
     """Record the decimals in a new result and in all objects nested in it, and return the result."""
     if isinstance(result, HasAmounts):
         result.__dict__[DECIMALS_KEY] = decimals
@@ -86,7 +84,7 @@ def known_decimals(result: HasAmounts) -> Decimals:
     return decimals
 
 
-def map_amounts(value: T, convert: Callable[[Any, Decimals], Any], decimals: Decimals = None) -> T:
+def map_amounts[T](value: T, convert: Callable[[Any, Decimals], Any], decimals: Decimals = None) -> T:
     """Return a copy of a value with `convert(amount, its known decimals)` in place of each amount.
 
     The value is an amount, a `HasAmounts`, or a collection of such values.

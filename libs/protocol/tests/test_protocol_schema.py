@@ -382,7 +382,7 @@ def test_garbage_is_no_record(data):
 def test_bytes_nested_without_end_are_refused():
     """A field to be skipped may be nested deeper than any stack: that is garbage too."""
     data = wire_record(zone__extra=0)
-    nested = data.replace(b"\xa5extra\x00", b"\xa5extra" + b"\x91" * 100_000 + b"\x00")
-    assert len(nested) > 100_000
+    nested = data.replace(b"\xa5extra\x00", b"\xa5extra" + b"\x91" * 4_000_000 + b"\x00")
+    assert len(nested) > 4_000_000
     with pytest.raises(RemoteProtocolError):
         decode_record(nested)

@@ -909,7 +909,7 @@ async def test_the_coordinators_service_refuses_malformed_calls(operation):
             # long.
             async with asyncio.timeout(0.01):
                 await service.on_call(CoordinatorCall(operation, body))
-        except (TallymarkError, TimeoutError):
+        except TallymarkError, TimeoutError:
             pass
     with pytest.raises(RemoteProtocolError):
         await service.on_call(CoordinatorCall(operation, b"\xc1"))

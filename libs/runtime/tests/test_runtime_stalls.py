@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import sys
 import threading
 
 import pytest
@@ -71,32 +70,3 @@ def test_a_sample_leaves_no_frames_for_the_garbage_collector():
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
-
-
-def test_no_collection_runs_while_a_sample_reads_another_thread():
-    """A collection lets that thread go on, and Python 3.11 then reads frames that are gone."""
-    is_deep, stop, in_sample = threading.Event(), threading.Event(), []
-
-    def wait_at(depth):
-        if depth:
-            return wait_at(depth - 1)
-        is_deep.set()
-        return stop.wait()
-
-    def note(_phase, _info):
-        in_sample.append(sys._getframe(1).f_code is stalls._module_of.__code__)
-
-    thread, thresholds = threading.Thread(target=wait_at, args=(100,)), gc.get_threshold()
-    thread.start()
-    is_deep.wait()
-    gc.callbacks.append(note)
-    gc.set_threshold(10, 10**6)
-    try:
-        stalls._sample_of(None, False)
-    finally:
-        gc.set_threshold(*thresholds)
-        gc.callbacks.remove(note)
-        stop.set()
-        thread.join()
-    assert not any(in_sample)
-    assert gc.isenabled()

@@ -17,7 +17,7 @@ import asyncio
 import itertools
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -32,8 +32,6 @@ from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_protocol.messages import AlertRecord, AlertsBatch, Consistency, StoreAlerts
 from tallymark_protocol.rules.alert_offsets import offset_ahead
 from tallymark_protocol.values.partitions import Move, Partitioning
-
-T = TypeVar("T")
 
 ANSWERS_PER_S: Final = 2_000  # further answers wait for their turn
 ANSWERS_BURST: Final = 200
@@ -292,7 +290,7 @@ class AlertSource:
             self._matching.remove(reader.wanted, reader.waiter)
             reader.is_registered = False
 
-    def task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def task[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine whose result may find no reader. It ends with this object."""
         task = self._loop.create_task(work)
         self._tasks.add(task)

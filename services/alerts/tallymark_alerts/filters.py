@@ -10,13 +10,11 @@ leaves. The cost of adding and removing a reader then doesn't grow with the size
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from tallymark_protocol.errors import BackpressureError
 from tallymark_protocol.messages import AlertRecord
 from tallymark_protocol.values.partitions import Partitioning
-
-W = TypeVar("W")
 
 NAMES_MAX: Final = 500_000  # accounts and codes of all kept filters; idle filters are dropped first
 
@@ -53,7 +51,7 @@ class Filter:
         return len(self.accounts) + len(self.metrics)
 
 
-class _FilterWaiters(Generic[W]):
+class _FilterWaiters[W]:
     """A filter, and the readers that wait with it."""
 
     __slots__ = ("filter", "waiters")
@@ -63,7 +61,7 @@ class _FilterWaiters(Generic[W]):
         self.waiters: dict[W, None] = {}  # in order of arrival
 
 
-class Matching(Generic[W]):
+class Matching[W]:
     """The waiting readers, by filter. A waiter is any object that can be a key."""
 
     def __init__(self, names_max: int = NAMES_MAX) -> None:

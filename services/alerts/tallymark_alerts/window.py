@@ -11,15 +11,13 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from tallymark_alerts.filters import Filter
 from tallymark_protocol.definitions.caps import ERASED_CAP
 from tallymark_protocol.messages import AlertRecord
-
-K = TypeVar("K", int, str)
 
 _CHUNK_DIVISOR: Final = 8  # one in so many records is dropped at a time
 
@@ -147,7 +145,9 @@ class Window:
             return self._listed(self._by_account, wanted.accounts, position)
         return self._listed(self._by_metric, wanted.metrics, position)
 
-    def _listed(self, index: dict[K, list[int]], keys: frozenset[K], position: int) -> Sequence[int]:
+    def _listed[K: (int, str)](
+        self, index: dict[K, list[int]], keys: frozenset[K], position: int
+    ) -> Sequence[int]:
         """Return a few keys' positions in an index from `position` on, ascending; for more keys, all."""
         if self.end - position <= len(keys):
             return range(position, self.end)
@@ -161,7 +161,7 @@ class Window:
         return sorted(position for part in parts for position in part)
 
 
-def _cut(index: dict[K, list[int]], key: K, start: int) -> None:
+def _cut[K: (int, str)](index: dict[K, list[int]], key: K, start: int) -> None:
     """Drop a key's positions below `start`."""
     positions = index[key]
     del positions[: bisect_left(positions, start)]

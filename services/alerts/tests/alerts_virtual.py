@@ -7,9 +7,7 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections.abc import Coroutine
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 BASE_NS = 1_700_000_000 * 10**9
 
@@ -49,7 +47,7 @@ class LoopClock:
         return int(asyncio.get_running_loop().time() * 1e9)
 
 
-def run_virtual(main: Coroutine[Any, Any, T]) -> T:
+def run_virtual[T](main: Coroutine[Any, Any, T]) -> T:
     """Run something to its end in virtual time."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(main)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -62,8 +62,6 @@ from tallymark_protocol.permissions import covers_feature
 from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.coordinator.port import Coordinator
 from tallymark_runtime.server.handlers import Origin, handles
-
-T = TypeVar("T")
 
 
 class Appends(Protocol):
@@ -141,7 +139,7 @@ class DefinitionCalls:
         records = await self._run(origin, partial(self.metrics.listed, call))
         return await self._announce_metrics(known, records, origin, call.zones_of)
 
-    async def _run(self, origin: Origin, step: Callable[[Covered], Awaitable[T]]) -> T:
+    async def _run[T](self, origin: Origin, step: Callable[[Covered], Awaitable[T]]) -> T:
         """Run a step of `MetricsAdmin`, which gets the metrics that the caller's key covers."""
         try:
             return await step(origin.permissions.metrics)

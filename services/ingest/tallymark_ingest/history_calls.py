@@ -8,7 +8,6 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 
@@ -67,8 +66,6 @@ from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.values.partitions import Partitioning
 from tallymark_runtime.server.audited_changes import AuditedCoordinator
 from tallymark_runtime.server.handlers import Origin, handles
-
-A = TypeVar("A", bound=Message)
 
 
 class LoadCalls:
@@ -242,7 +239,9 @@ class CorrectionCalls:
             page = await self._pass_on(call, origin, joins, AdjustmentsPage)
         return await self._joins.with_payers(page, joins) if is_joined and call.account_id is None else page
 
-    async def _pass_on(self, call: CorrectionCall, origin: Origin, joins: Joins, kind: type[A]) -> A:
+    async def _pass_on[A: Message](
+        self, call: CorrectionCall, origin: Origin, joins: Joins, kind: type[A]
+    ) -> A:
         covered = origin.permissions.metrics
         ask = partial(pass_on, call, self._partitioning, self._leaders.ask, self._loads, covered, joins)
         answer = await self._passed.with_entry(call, origin, lambda _: ask())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
 
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import Call, LeftResult, SourcesKnown, StoreLeft, StoreMetric, StoreSources
@@ -11,8 +10,6 @@ from tallymark_protocol.values.identifiers import check_account_id, partition_of
 from tallymark_runtime.server.connection import call_deadline
 from tallymark_runtime.stores.connections import ASK_S, CATCH_UP_S, StoreConnections
 from tallymark_runtime.stores.requests import less_margin
-
-T = TypeVar("T")
 
 
 def seconds_left() -> float:
@@ -37,11 +34,11 @@ class Leaders:
             raise InvalidRequestError(f"there is no page {cursor} of partition {partition}")
         return partition
 
-    async def ask(self, partition: int, question: Call, kind: type[T]) -> T:
+    async def ask[T](self, partition: int, question: Call, kind: type[T]) -> T:
         """Ask a partition's leader once, within the time of the running call. Raises TallymarkError."""
         return await self.ask_within(partition, question, kind, seconds_left())
 
-    async def ask_within(self, partition: int, question: Call, kind: type[T], left_s: float = ASK_S) -> T:
+    async def ask_within[T](self, partition: int, question: Call, kind: type[T], left_s: float = ASK_S) -> T:
         """Ask a partition's leader once, also where no call is running. Raises TallymarkError."""
         return await self._stores.ask_leader(partition, question, kind, max(min(left_s, ASK_S), 0.001))
 

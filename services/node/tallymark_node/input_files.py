@@ -151,7 +151,7 @@ def input_file(name: str) -> SourceFile:
     if name == "-":
         try:
             descriptor = sys.stdin.buffer.fileno()
-        except (OSError, ValueError):  # there is no file of the operating system behind it
+        except OSError, ValueError:  # there is no file of the operating system behind it
             return SourceFile.of_bytes(name, sys.stdin.buffer.read())
         if stat.S_ISREG(os.fstat(descriptor).st_mode) and not os.lseek(descriptor, 0, os.SEEK_CUR):
             return RegularFile(name, descriptor)

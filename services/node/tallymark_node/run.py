@@ -7,7 +7,7 @@ import contextlib
 import functools
 from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from tallymark_framing.addresses import join_address
 from tallymark_framing.system_calls import IS_LINUX
@@ -38,8 +38,6 @@ from tallymark_store import service as store
 START_WAIT_S = 60.0  # how long a role waits for the store that embeds the coordinator
 START_RETRY_S = 0.2
 RECOVERY_POLL_S = 1.0
-
-T = TypeVar("T")
 
 
 class Role(NamedTuple):
@@ -209,7 +207,7 @@ async def _watch_recovery(
     return recovering
 
 
-async def _unless_stopped(waiting: Coroutine[Any, Any, T], stop: asyncio.Event) -> T:
+async def _unless_stopped[T](waiting: Coroutine[Any, Any, T], stop: asyncio.Event) -> T:
     """Run `waiting` to its end. Raises StoppedEarlyError where `stop` is set first."""
     task = asyncio.ensure_future(waiting)
     stopped = asyncio.ensure_future(stop.wait())

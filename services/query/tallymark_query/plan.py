@@ -334,7 +334,7 @@ def decode_cursor(cursor: str) -> int:
         version, offset = text.split(":")
         if int(version) == _CURSOR_VERSION and 0 <= int(offset) < 2**63:
             return int(offset)
-    except (binascii.Error, UnicodeDecodeError, ValueError):
+    except binascii.Error, UnicodeDecodeError, ValueError:
         pass
     raise InvalidRequestError(f"{cursor!r} is not a cursor")
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -536,10 +535,7 @@ def _cut_by(zone: str, result: QueryResult) -> QueryResult:
     return msgspec.structs.replace(result, zone=zone) if zone else result
 
 
-C = TypeVar("C", QueryRealtime, QueryTotals, QueryTop, QuerySums, QueryAccounts)
-
-
-def _at_leader(call: C) -> C:
+def _at_leader[C: (QueryRealtime, QueryTotals, QueryTop, QuerySums, QueryAccounts)](call: C) -> C:
     """Return the question for the leader, because the asked replica lacks the metric's last change."""
     if call.consistency is not Consistency.STALE:
         return call

@@ -7,11 +7,9 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from tallymark_framing.shields import shield
-
-T = TypeVar("T")
 
 
 class DedicatedThreads:
@@ -31,7 +29,7 @@ class DedicatedThreads:
         self._executor.shutdown(wait=False)
 
 
-async def wait_despite_cancel(running: Awaitable[T], on_cancel: Callable[[], None] = lambda: None) -> T:
+async def wait_despite_cancel[T](running: Awaitable[T], on_cancel: Callable[[], None] = lambda: None) -> T:
     """Await work that runs in a thread. Threads can't be stopped, so a cancellation waits for the work."""
     task: asyncio.Future[T] = asyncio.ensure_future(running)
     try:

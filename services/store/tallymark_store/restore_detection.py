@@ -79,7 +79,7 @@ def _is_only_replica(
     log = WalLog(found.wal, number)
     try:
         history = log.memberships()
-    except (DamagedError, RemoteProtocolError):
+    except DamagedError, RemoteProtocolError:
         return False
     if log.log_start:
         before = checkpointed_memberships(found.manifests.get(number))

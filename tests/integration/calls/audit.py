@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from calls.checks import Checks, Seen
 from calls.loads import Bill
@@ -25,10 +25,8 @@ ONCE, AGAIN = 8, 25  # the thresholds of `tokens`
 TOGETHER = 32  # questions at the same time
 DELIVERY_SECONDS_MAX = 300.0
 
-T = TypeVar("T")
 
-
-async def each(items: Iterable[T], ask: Callable[[T], Awaitable[Any]]) -> list[Any]:
+async def each[T](items: Iterable[T], ask: Callable[[T], Awaitable[Any]]) -> list[Any]:
     """Ask about each item, some at a time; return the answers in the items' order."""
     room = asyncio.Semaphore(TOGETHER)
 
@@ -97,7 +95,7 @@ def _step(event: Any, metric: str) -> Step:
 class Differences(list[str]):
     """What isn't as it has to be, each with the calls that it is about."""
 
-    def check(self, what: str, check: Callable[[], T], story: Callable[[], str] = str) -> T | None:
+    def check[T](self, what: str, check: Callable[[], T], story: Callable[[], str] = str) -> T | None:
         """Make a check, and keep what it finds."""
         try:
             return check()

@@ -117,7 +117,7 @@ class Fuzzer:
         )
         try:
             asyncio.run(starting.run())
-        except (TallymarkError, _WaitingError):
+        except TallymarkError, _WaitingError:
             return "refused"
         return "warned" if any("warning" in text for text in reports) else "restored"
 

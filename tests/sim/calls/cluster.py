@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -21,7 +21,6 @@ from ..world.process import Process
 from .roles import PORT, Caller, Gateway, QueryNode, Role, ServedStore
 
 LEASE_S = 1.0
-R = TypeVar("R", bound=Role)
 
 
 class Cluster:
@@ -100,7 +99,7 @@ class Cluster:
         store.peers = self.processes
         self.processes[name] = store
 
-    def add_role(self, kind: type[R], name: str) -> R:
+    def add_role[R: Role](self, kind: type[R], name: str) -> R:
         """Return a process of a kind, which belongs to nobody yet."""
         simulation = self._s
         return kind(

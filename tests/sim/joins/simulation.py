@@ -299,7 +299,7 @@ class JoinSimulation(CallSimulation):
         self._doubted.add(str(event.id))
         try:
             await client.void(event.account_id, event.metric_code, id=event.id, timeout=seconds)
-        except (InvalidRequestError, NotFoundError):
+        except InvalidRequestError, NotFoundError:
             return  # the event's day is sealed, or the event isn't stored
         self._voided.add(str(event.id))
 

@@ -250,7 +250,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
                     continue
                 try:  # as `asyncio.Handle._run` does it
                     context.run(callback, *args)
-                except (SystemExit, KeyboardInterrupt):
+                except SystemExit, KeyboardInterrupt:
                     raise
                 except BaseException as error:
                     self._failed(callback, args, error)

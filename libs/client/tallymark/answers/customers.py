@@ -51,7 +51,7 @@ def position_of(cursor: str, order: str) -> CustomerPosition:
     try:
         encoded = base64.b64decode(cursor + "=" * (-len(cursor) % 4), b"-_", validate=True)
         own_order, position = msgspec.msgpack.decode(encoded, type=tuple[str, CustomerPosition])
-    except (binascii.Error, ValueError, TypeError, RecursionError):
+    except binascii.Error, ValueError, TypeError, RecursionError:
         raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None
     if own_order != order:
         raise InvalidRequestError(f"the cursor belongs to the order {own_order!r:.40}")

@@ -7,7 +7,7 @@ import enum
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -57,8 +57,6 @@ ConsistencyLike = Literal["leader", "stale", "quorum"]
 See `AsyncClient.query`.
 """
 
-T = TypeVar("T")
-Result = TypeVar("Result", bound=msgspec.Struct)
 
 _AGGREGATIONS: Final = {int(kind): aggregation_of(kind) for kind in AggType}
 
@@ -213,7 +211,7 @@ class Usage(msgspec.Struct, frozen=True, kw_only=True):
         return self.value.alert_flags
 
 
-class Rows(list[T]):
+class Rows[T](list[T]):
     """A list of result rows, with the attributes `as_of`, `lag` and `silence_ms` as in `Usage`."""
 
     as_of: dict[int, int]
@@ -360,7 +358,9 @@ def wide(data: bytes) -> int:
     return int.from_bytes(data, "little", signed=True)
 
 
-def from_message(kind: type[Result], message: msgspec.Struct, /, **converted: object) -> Result:
+def from_message[Result: msgspec.Struct](
+    kind: type[Result], message: msgspec.Struct, /, **converted: object
+) -> Result:
     """Build a result. Each field that isn't among `converted` is the message's field of the same name."""
     copied = {name: getattr(message, name) for name in kind.__struct_fields__ if name not in converted}
     return kind(**copied, **converted)
@@ -431,7 +431,7 @@ def usage_of(result: QueryResult) -> Usage:
     )
 
 
-async def rows_of(result: QueryResult, found: Iterable[T]) -> Rows[T]:
+async def rows_of[T](result: QueryResult, found: Iterable[T]) -> Rows[T]:
     """Return the rows of an answer, which may be many: other tasks have their turn meanwhile."""
     rows = Rows(await listed(found))
     rows.as_of, rows.lag, rows.silence_ms = result.as_of, result.lag, result.silence_ms

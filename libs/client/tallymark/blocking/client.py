@@ -13,7 +13,7 @@ import os
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, overload
 
 from tallymark import hosts
 from tallymark.answers.entitlements import Entitlement, Taken
@@ -38,7 +38,6 @@ from tallymark.tracking.tracker import OUTBOX_BYTES
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.model import Event, EventId
 
-T = TypeVar("T")
 _HOW_TO_CONNECT = "use `with`, or call connect()"
 _clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
@@ -166,14 +165,14 @@ class Client(BlockingCalls):
         else:
             self._async._finish_at_exit()
 
-    def _wait(self, work: Coroutine[Any, Any, T], *, start: bool = False) -> T:
+    def _wait[T](self, work: Coroutine[Any, Any, T], *, start: bool = False) -> T:
         hosts.notice_fork()
         if self._rests:
             with self._awake():
                 return self._run(work, start=start)
         return self._run(work, start=start)
 
-    def _run(self, work: Coroutine[Any, Any, T], *, start: bool) -> T:
+    def _run[T](self, work: Coroutine[Any, Any, T], *, start: bool) -> T:
         try:
             thread = self._started(start=start)
         except BaseException:
@@ -285,7 +284,7 @@ class Client(BlockingCalls):
     def flush(self, *, timeout: float | None = None) -> None:
         self._wait(self._async.flush(timeout=timeout), start=True)
 
-    def _on_thread(self, call: Callable[[], T]) -> T:
+    def _on_thread[T](self, call: Callable[[], T]) -> T:
         """Call a function on the client's own thread, which needs no `connect` before."""
 
         async def run() -> T:
@@ -420,7 +419,7 @@ class Client(BlockingCalls):
 
     if TYPE_CHECKING:  # a derived method loses its type variable
 
-        def meter(
+        def meter[T](
             self,
             provider: T,
             feature: str,
@@ -435,7 +434,7 @@ class Client(BlockingCalls):
     else:
 
         @like(AsyncClient.meter)
-        def meter(self, *args: Any, **options: Any) -> T:
+        def meter[T](self, *args: Any, **options: Any) -> T:
             return self._begin(AsyncClient.meter, *args, **options)
 
     latest_events = blocking(AsyncClient.latest_events)

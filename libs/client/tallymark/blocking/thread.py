@@ -7,16 +7,14 @@ import contextlib
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from tallymark import hosts
 from tallymark.connections.calls import closed
 from tallymark_protocol.errors import InvalidRequestError
 
-T = TypeVar("T")
 
-
-class _Call(Generic[T]):
+class _Call[T]:
     """A coroutine that another thread waits for. All methods run on the loop, where no interrupts come.
 
     A future of `concurrent.futures` won't do: an interrupt at the wrong moment would leave its lock held, and
@@ -116,7 +114,7 @@ class LoopThread:
         self.loop.run_until_complete(asyncio.gather(*left, return_exceptions=True))
         self.loop.close()
 
-    def run(self, work: Coroutine[Any, Any, T], *, unheard: Callable[[T], None] | None = None) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T], *, unheard: Callable[[T], None] | None = None) -> T:
         """Run a coroutine on the loop and wait for it. An interrupt cancels it.
 
         If the coroutine has already returned, `unheard` is called on the loop with its result.

@@ -10,12 +10,9 @@ import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from types import GenericAlias
-from typing import Any, Concatenate, Final, ParamSpec, TypeVar, get_args, get_type_hints
+from typing import Any, Concatenate, Final, get_args, get_type_hints
 
 from tallymark.connections.amounts import CALLER
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _PAGE: Final = 1_000  # items of an iteration that are fetched at once
 
@@ -32,7 +29,7 @@ class BlockingCalls:
             if inspect.isfunction(value) and hasattr(value, "__wrapped__"):
                 value.__qualname__ = f"{cls.__qualname__}.{name}"
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def _wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the client's own thread, and wait for it."""
         raise NotImplementedError
 
@@ -40,7 +37,9 @@ class BlockingCalls:
         """Whether the client has such a thread now."""
         raise NotImplementedError
 
-    def _begin(self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def _begin[**P, T](
+        self, method: Callable[Concatenate[Any, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Call an asynchronous method, which runs nothing yet."""
         try:
             return method(self._async, *args, **kwargs)
@@ -51,7 +50,7 @@ class BlockingCalls:
             # Wrong arguments: the message names the method that the program has called.
             raise TypeError(f"{type(self).__qualname__}.{method.__name__}{wrong[len(called) :]}") from None
 
-    def _iterate(self, items: AsyncIterator[T], count: int = _PAGE) -> Iterator[T]:
+    def _iterate[T](self, items: AsyncIterator[T], count: int = _PAGE) -> Iterator[T]:
         """Iterate over what an asynchronous iterator has.
 
         Only a page costs a switch of threads, not every item.
@@ -69,14 +68,14 @@ class Namespace(BlockingCalls):
         self._client = client
         self._async = part
 
-    def _wait(self, work: Coroutine[Any, Any, T]) -> T:
+    def _wait[T](self, work: Coroutine[Any, Any, T]) -> T:
         return self._client._wait(work)
 
     def _is_running(self) -> bool:
         return self._client._is_running()
 
 
-def blocking(
+def blocking[**P, T](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
     """Make a method that waits for the result of an asynchronous one."""
@@ -93,7 +92,7 @@ def blocking(
     return call
 
 
-def iterating(
+def iterating[**P, T](
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[Any, P], Iterator[T]]:
     """Make a method that returns an iterator of one that returns an asynchronous iterator."""
@@ -106,7 +105,7 @@ def iterating(
     return call
 
 
-def direct(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def direct[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     """Make a method that calls a plain method of the asynchronous object, on the caller's thread."""
 
     def call(self: BlockingCalls, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -116,7 +115,7 @@ def direct(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any
     return call
 
 
-def like(
+def like[**P, T](
     method: Callable[Concatenate[Any, P], Any],
 ) -> Callable[[Callable[..., T]], Callable[Concatenate[Any, P], T]]:
     """Give a hand-written method the name, the parameters and the docstring of an asynchronous method."""
@@ -144,7 +143,7 @@ def _dress(own: Any, method: Callable[..., Any], returned: object) -> None:
         own.__signature__ = shown.replace(parameters=parameters, return_annotation=returned)
 
 
-async def _take(items: AsyncIterator[T], count: int) -> list[T]:
+async def _take[T](items: AsyncIterator[T], count: int) -> list[T]:
     """Return up to `count` items; fewer only at the end."""
     taken: list[T] = []
     async for item in items:

@@ -10,19 +10,18 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from tallymark.connections.calls import AsyncCalls
 from tallymark.connections.gateways import Role, backoff_seconds, details_repeated
 from tallymark_protocol.errors import ErrorCode, NotFoundError, TallymarkError, UnavailableError
 from tallymark_protocol.messages import Message
 
-T = TypeVar("T")
 Ask = Callable[[Message, type[Any]], Awaitable[Any]]
 """Sends a call within the change's timeout, and returns the answer."""
 
 
-async def change(
+async def change[T](
     client: AsyncCalls,
     attempt: Callable[[Ask], Awaitable[T]],
     timeout: float | None,

@@ -6,7 +6,7 @@ import datetime as dt
 from collections.abc import Iterable, Mapping
 from decimal import Decimal
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -35,10 +35,6 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods.boundaries import Period, from_ns
 from tallymark_protocol.periods.instants import Instant, instant_of_argument
 from tallymark_protocol.values.scale import in_units
-
-Change = TypeVar(
-    "Change", SenderCreate, SenderUpdate, SenderPause, SenderResume, SenderDelete, SenderCustomers
-)
 
 
 class Backlog(msgspec.Struct, frozen=True, kw_only=True):
@@ -124,7 +120,9 @@ class AsyncSenders:
         self._client = client
         self._call = client._call_alerts
 
-    async def _change(self, message: Change, timeout: float | None) -> Sender:
+    async def _change[
+        Change: (SenderCreate, SenderUpdate, SenderPause, SenderResume, SenderDelete, SenderCustomers)
+    ](self, message: Change, timeout: float | None) -> Sender:
         """Make a change, unless others have changed the sender since this call began to try."""
 
         async def attempt(ask: Ask) -> Sender:
@@ -327,7 +325,9 @@ class AsyncSenders:
         return result.customers
 
 
-async def _dated(ask: Ask, message: Change) -> Change:
+async def _dated[
+    Change: (SenderCreate, SenderUpdate, SenderPause, SenderResume, SenderDelete, SenderCustomers)
+](ask: Ask, message: Change) -> Change:
     """Return a message that changes only what nobody else changes from here on."""
     known: SendersResult = await ask(SenderList(), SendersResult)
     return msgspec.structs.replace(message, as_of=known.revision)

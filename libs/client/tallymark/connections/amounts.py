@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Collection, Mapping
 from contextvars import ContextVar
 from decimal import Decimal
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -29,8 +29,6 @@ from tallymark_protocol.model import AggType, Feature, MetricSchema, Plan
 from tallymark_protocol.values.scale import scale
 from tallymark_protocol.values.units import exact_amount_in_words, is_below_a_cent, is_currency
 from tallymark_protocol.wire.codec import checked
-
-T = TypeVar("T")
 
 # The file, the line and the globals from which a blocking call was made. The call runs on another thread.
 CALLER: Final[ContextVar[tuple[str, int, dict[str, Any]] | None]] = ContextVar("caller", default=None)
@@ -60,7 +58,7 @@ async def scaled(
     return found[feature], timeout
 
 
-async def scaled_by_feature(
+async def scaled_by_feature[T](
     client: AsyncCalls,
     values: Mapping[str, T],
     timeout: float | None,
@@ -212,7 +210,7 @@ def _has_decimal(amounts: list[int | Decimal]) -> bool:
     return any(isinstance(amount, Decimal) for amount in amounts)
 
 
-def _scaled(value: T, feature: str, decimals: int) -> T:
+def _scaled[T](value: T, feature: str, decimals: int) -> T:
     def convert(amount: object, _: Decimals) -> object:
         if not isinstance(amount, Decimal):
             return amount

@@ -10,7 +10,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Collection, Iterable, Sequence
 from numbers import Real
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from tallymark import hosts
 from tallymark.connections.account_numbers import Account, NameCache
@@ -35,9 +35,6 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.values.account_names import account_of, account_to_read, plain_number
 from tallymark_protocol.values.identifiers import check_account_id, partition_of
-
-T = TypeVar("T")
-Result = TypeVar("Result", bound=Message)
 
 TIMEOUT_SECONDS_MAX: Final = 86_400.0
 _NUMBERS: Final = (float, int, Real)  # the abstract class is slow to ask
@@ -241,16 +238,18 @@ class AsyncCalls:
             raise InvalidRequestError(first.message, details={"reason": first.reason})
         return {name: self._names.numbers[name] for name in names}
 
-    async def _call(self, message: Message, kind: type[Result], timeout: float | None) -> Result:
+    async def _call[Result: Message](
+        self, message: Message, kind: type[Result], timeout: float | None
+    ) -> Result:
         return await self._gateways.call(message, kind, self._deadline(timeout))
 
-    async def _call_new(
+    async def _call_new[Result: Message](
         self, message: Message, kind: type[Result], timeout: float | None, role: Role = "ingest"
     ) -> Result:
         """Make a call that servers of older releases don't know."""
         return await self._call_new_until(message, kind, self._deadline(timeout), role)
 
-    async def _call_new_until(
+    async def _call_new_until[Result: Message](
         self, message: Message, kind: type[Result], deadline: float, role: Role = "ingest"
     ) -> Result:
         try:
@@ -265,7 +264,9 @@ class AsyncCalls:
         self._order = CallOrder(self._order.client or self._rng.getrandbits(63), self._order.sequence + 1)
         return self._order
 
-    async def _call_alerts(self, message: Message, kind: type[Result], timeout: float | None) -> Result:
+    async def _call_alerts[Result: Message](
+        self, message: Message, kind: type[Result], timeout: float | None
+    ) -> Result:
         return await self._gateways.call(message, kind, self._deadline(timeout), role="alerts")
 
     def _is_overloaded(self) -> bool:
@@ -286,7 +287,7 @@ def _is_name(text: str) -> bool:
         return False
 
 
-async def some_at_once(calls: Iterable[Awaitable[T]], most: int = 4) -> list[T]:
+async def some_at_once[T](calls: Iterable[Awaitable[T]], most: int = 4) -> list[T]:
     """Return the answers to calls, of which a few are under way at a time.
 
     No call is begun after one has failed.

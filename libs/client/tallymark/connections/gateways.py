@@ -18,7 +18,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 from weakref import WeakKeyDictionary
 
 from tallymark.connections.delegation import Delegation
@@ -76,7 +76,6 @@ _TLS_HINTS: Final = {  # by OpenSSL's reason
     "RECORD_LAYER_FAILURE": _NO_TLS,
 }
 
-T = TypeVar("T", bound=Message)
 _log = logging.getLogger("tallymark")
 
 _WATCH_SECONDS: Final = 3_600.0  # the timeout of one wait for a test clock to move
@@ -352,7 +351,7 @@ class Gateways(LinkOwner):
 
     # ------------------------------------------------------------ calls
 
-    async def call(
+    async def call[T: Message](
         self,
         message: Message,
         kind: type[T],
@@ -415,7 +414,7 @@ class Gateways(LinkOwner):
         reason = f": {last.message}" if last is not None else ""
         raise UnavailableError(f"no answer within the timeout{reason}", code=ErrorCode.TIMEOUT) from last
 
-    async def call_once(
+    async def call_once[T: Message](
         self, message: Message, kind: type[T], deadline: float, *, role: Role, attempt: int
     ) -> T:
         """Send a CALL to one node of a role and return the answer. For callers that try again themselves.

@@ -11,7 +11,7 @@ import math
 from collections import ChainMap
 from collections.abc import Awaitable, Collection, Coroutine, Iterable, Mapping, Sequence, Sized
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tallymark.answers.entitlements import Taken, taken_of
 from tallymark.answers.failures import IngestError, ingest_error
@@ -28,8 +28,6 @@ from tallymark_protocol.errors import InvalidRequestError, TallymarkError
 from tallymark_protocol.messages import FrameType
 from tallymark_protocol.model import DeliveryMode, Event, PropertySets
 from tallymark_protocol.values.account_names import NAMED_MIN
-
-T = TypeVar("T")
 
 _COLUMN_LONG: Final = 100  # events
 
@@ -196,7 +194,7 @@ class _Aside(Waiter):
         """Take notice that the call is cancelled."""
         self._attempt.give_up()
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Return the result of the work, which ends with the call."""
         task = self.get_loop().create_task(work)
         task.add_done_callback(lambda _: None if self.done() else self.set_result(None))

@@ -110,7 +110,7 @@ async def _name_of(
         return EventName(number, code, event_ids_named(event_id))
     try:
         partition, offset = (one if abs(one) < 2**63 else -1 for one in map(operator.index, place))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidRequestError(f"a place is a partition and an offset, not {place!r:.80}") from None
     return EventName(number, code, place=(partition, offset))
 

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
 from fractions import Fraction
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -23,8 +23,6 @@ from tallymark_protocol.errors import InvalidRequestError, NotFoundError
 from tallymark_protocol.messages import Amendment, CorrectionTerms, EventChoice, Filter
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.wire.codec import checked, decode
-
-T = TypeVar("T")
 
 
 class AsyncCorrections:
@@ -289,7 +287,7 @@ def _fraction(factor: int | str | Decimal | Fraction | None) -> tuple[int, int] 
             if len(text) > 60 or isinstance(factor, float) or _has_large_exponent(text)
             else Fraction(text)
         )
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         found = None
     if found is None or max(abs(found.numerator), found.denominator) > limits.VALUE_MAX:
         raise InvalidRequestError(f'a factor is exact, such as 1000, "0.5" or "1/3", not {factor!r:.40}')

@@ -78,7 +78,7 @@ def read(text: str | bytes) -> Statement:
     """
     try:
         document = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         document = None
     if not isinstance(document, dict) or document.get("tallymark_statement") != FORMAT:
         raise InvalidRequestError("the file is not a statement in a format that this release supports")

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark.answers.entitlements import Entitlement, Taken, entitlement_of, taken_of
 from tallymark.answers.failures import IngestError
@@ -40,9 +40,7 @@ from tallymark_protocol.model import Event
 from tallymark_protocol.values.account_names import partition_of_text
 from tallymark_protocol.values.identifiers import mix64
 
-T = TypeVar("T")
-Result = TypeVar("Result", bound=Message)
-Outcomes = Sequence[T | TallymarkError | None]
+type Outcomes[T] = Sequence[T | TallymarkError | None]
 
 _LIST_S: Final = 2.0  # for a call with a list; afterwards its callers go on alone
 
@@ -236,7 +234,9 @@ async def reserve_model_calls(
     return [found.results.get(at) or errors.get(at) for at in range(len(calls))]
 
 
-async def _call(client: AsyncTakeCalls, message: Message, kind: type[Result], role: Role) -> Result | None:
+async def _call[Result: Message](
+    client: AsyncTakeCalls, message: Message, kind: type[Result], role: Role
+) -> Result | None:
     """Make a call once; return None after any error, such as that of a node that doesn't know the call."""
     try:
         return await client._gateways.call_once(

@@ -246,7 +246,7 @@ class AsyncReservationCalls(AsyncTakeoverCalls):
             refusal = error
         try:
             taken = await self._take_over(block, hold, timeout)
-        except (asyncio.CancelledError, IngestError):
+        except asyncio.CancelledError, IngestError:
             self._remember_unanswered(block[:3], block.attempt)
             raise
         if taken is None:

@@ -7,7 +7,7 @@ import contextlib
 import datetime as dt
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -52,7 +52,6 @@ _OVERLOAD_CHECK_S: Final = 0.2  # well below the silence of an outage
 _NO_OPERATION: Final = OperationType.NONE  # looking up a member of an enum is slow
 _SYNC: Final = DeliveryMode.SYNC
 
-T = TypeVar("T")
 Hold = Callable[[], list[HeldChunk]]  # holds the chunks of one take
 
 
@@ -196,7 +195,7 @@ class AsyncTakeCalls(AsyncTrackCalls):
         seconds = min(self._timeout if timeout is None else timeout, TIMEOUT_SECONDS_MAX)
         return Patience.of(seconds, deadline - seconds, otherwise=otherwise)
 
-    async def _unless_overloaded(self, take: Callable[[list[Flight]], Awaitable[T]]) -> T:
+    async def _unless_overloaded[T](self, take: Callable[[list[Flight]], Awaitable[T]]) -> T:
         """Have the server decide takes for a remote caller, to whom long retries would look like an outage.
 
         `take` gets the list for its flights.

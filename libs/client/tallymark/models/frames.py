@@ -163,7 +163,7 @@ class _AwsEventStream:
                 return [{"type": "error", "error": {"type": "exception"}}]
             kind, payload = headers[b":event-type"].decode(), parsed(frame[start : -self._CHECKSUM_BYTES])
             return [parsed(base64.b64decode(payload["bytes"])) if kind == "chunk" else {kind: payload}]
-        except (struct.error, LookupError, TypeError, ValueError):
+        except struct.error, LookupError, TypeError, ValueError:
             return []
 
     def _headers(self, data: bytes) -> Iterator[tuple[bytes, bytes]]:

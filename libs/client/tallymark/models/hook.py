@@ -13,7 +13,7 @@ import functools
 import sys
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar, cast
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
 
 from tallymark.connections.calls import closed
 from tallymark.limits.reservation_calls import AsyncReservationCalls
@@ -22,8 +22,6 @@ from tallymark.models.requests import is_metered, read_request
 from tallymark.models.strict_servers import REFUSALS, StrictServers
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError
 
-T = TypeVar("T")
-
 _PROVIDER_ERRORS: Final = (("openai", "OpenAIError"), ("anthropic", "AnthropicError"))
 _SENDING_METHODS: Final = frozenset({"send", "request", "stream", "post"})
 
@@ -31,7 +29,7 @@ _SENDING_METHODS: Final = frozenset({"send", "request", "stream", "post"})
 class Waiter(Protocol):
     """A blocking client."""
 
-    def _wait(self, work: Coroutine[Any, Any, T], *, start: bool = False) -> T: ...
+    def _wait[T](self, work: Coroutine[Any, Any, T], *, start: bool = False) -> T: ...
 
     def _queue(self, queue: Callable[[], Coroutine[Any, Any, None] | None]) -> None: ...
 

@@ -65,7 +65,7 @@ def parsed(text: bytes) -> Any:
     for parse in (msgspec.json.decode, json.loads):  # the slower one reads NaN, and half a surrogate pair
         try:
             return parse(text)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
     return None
 

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from contextvars import ContextVar, Token
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -22,8 +22,6 @@ from tallymark.connections.account_numbers import Account
 from tallymark.limits.reservations import usage_of
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.rules.model_calls import check_own_properties
-
-T = TypeVar("T")
 
 _NO_ACCOUNT: Final = "model calls in such threads have no account, unless they enter billed_to themselves"
 
@@ -132,7 +130,9 @@ async def _async_steps(stream: Any, payer: Payer) -> AsyncIterator[Any]:
     return steps()
 
 
-def _call_with(value: tuple[Payer, bool] | None, work: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+def _call_with[T](
+    value: tuple[Payer, bool] | None, work: Callable[..., T], /, *args: Any, **kwargs: Any
+) -> T:
     token = _current.set(value)
     try:
         return work(*args, **kwargs)
@@ -162,7 +162,7 @@ def _extend(owner: object, name: str, extended: Callable[[Any], Any]) -> None:
             setattr(owner, name, method)
 
 
-def _submit_with_payer(submit: Callable[..., T]) -> Callable[..., T]:
+def _submit_with_payer[T](submit: Callable[..., T]) -> Callable[..., T]:
     @functools.wraps(submit)
     def submit_with_payer(pool: Any, /, *args: Any, **kwargs: Any) -> T:
         if (value := _current.get()) is None or not args or type(pool).__name__ == "InterpreterPoolExecutor":
@@ -174,7 +174,7 @@ def _submit_with_payer(submit: Callable[..., T]) -> Callable[..., T]:
     return submit_with_payer
 
 
-def _start_with_payer(start: Callable[..., T]) -> Callable[..., T]:
+def _start_with_payer[T](start: Callable[..., T]) -> Callable[..., T]:
     @functools.wraps(start)
     def start_with_payer(thread: Any, /, *args: Any, **kwargs: Any) -> T:
         if (value := _current.get()) is not None:

@@ -8,18 +8,16 @@ from __future__ import annotations
 
 import inspect
 import sys
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from tallymark.models.hook import Meter, extended, hooked, is_asynchronous, is_hooked, library_of
 from tallymark.models.payers import keeping_payer
 from tallymark_protocol.errors import InvalidRequestError
 
-T = TypeVar("T")
-
 _NO_WEBSOCKETS: Final = "tallymark://a-metered-client-opens-no-websockets"
 
 
-def metered(provider: T, meter: Meter) -> T:
+def metered[T](provider: T, meter: Meter) -> T:
     """Return a copy of a provider's client whose requests are metered. It shares the original's connections.
 
     Raises:

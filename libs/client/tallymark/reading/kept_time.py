@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.periods.boundaries import ALL_TIME, Period
 from tallymark_protocol.periods.horizons import kept_since
 
-T = TypeVar("T")
 
-
-async def in_kept_time(read: Callable[[Period], Awaitable[T]]) -> T:
+async def in_kept_time[T](read: Callable[[Period], Awaitable[T]]) -> T:
     """Return a read of all time; where retention refuses that, of the time that it has kept.
 
     Raises as the read does.
@@ -25,7 +22,7 @@ async def in_kept_time(read: Callable[[Period], Awaitable[T]]) -> T:
     return await read(Period(kept_ns, ALL_TIME.end_ns))
 
 
-async def unless_deleted(read: Awaitable[T]) -> T | None:
+async def unless_deleted[T](read: Awaitable[T]) -> T | None:
     """Return the answer of a read; None where it needs something that retention has deleted.
 
     Raises as the read does.

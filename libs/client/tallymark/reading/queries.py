@@ -36,7 +36,6 @@ from tallymark.answers.results import (
     usage_of,
 )
 from tallymark.connections.account_numbers import Account
-from tallymark.connections.calls import Result
 from tallymark.events.calls import AsyncIngestCalls
 from tallymark.reading.alerts import Positions, positions_of
 from tallymark_framing.turns import listed
@@ -75,7 +74,9 @@ class TotalsPage(NamedTuple):
 class AsyncQueryCalls(AsyncIngestCalls):
     """The calls of `AsyncClient` that query usage, events and alerts."""
 
-    async def _query(self, message: Message, kind: type[Result], timeout: float | None) -> Result:
+    async def _query[Result: Message](
+        self, message: Message, kind: type[Result], timeout: float | None
+    ) -> Result:
         deadline = self._deadline(timeout)
         try:
             return await self._gateways.call(message, kind, deadline, role="query")

@@ -63,7 +63,7 @@ class ServerProcess:
             self._process.stdin.write(json.dumps(request, default=os.fspath).encode() + b"\n")
             self._process.stdin.flush()
             answer: dict[str, Any] = json.loads(self._process.stdout.readline())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             log = self.new_log().strip()
             self.end()
             raise UnavailableError(f"the server's process has ended: {log}", retriable=False) from None

@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from itertools import filterfalse
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark.answers.entitlements import without_index
 from tallymark.connections.calls import some_at_once
@@ -31,8 +31,6 @@ from tallymark_protocol.rules.refunds import TAKE_ID_PREFIX
 
 _log = logging.getLogger("tallymark")
 
-T = TypeVar("T")
-E = TypeVar("E", bound=Entry)
 
 _ATTEMPT_S: Final = 10.0
 _ERRANDS_AT_ONCE: Final = 16
@@ -86,7 +84,7 @@ class Batches:
                     refused += some
         return refused
 
-    async def persist(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def persist[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Make attempts until one raises no TallymarkError."""
         failures = 0
         while True:
@@ -108,7 +106,7 @@ class Batches:
             _log.warning("tracked events wait, and the client keeps trying: %s", error)
         self.error = error
 
-    async def _in_time(self, entries: list[E]) -> tuple[list[E], list[Refusal], int]:
+    async def _in_time[E: Entry](self, entries: list[E]) -> tuple[list[E], list[Refusal], int]:
         """Return the entries that may still be sent, the others' refusals, and the attempt's deadline."""
         topology = await self._client._topology(_ATTEMPT_S)
         if topology.has_test_clock:  # it forgets ids by its own time, and a test may move the machine's, too

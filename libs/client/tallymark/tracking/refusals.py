@@ -97,7 +97,7 @@ def keep(outbox: Outbox | None, refusals: list[Refusal]) -> bool:
             outbox.keep(cause, b"".join(lines))
         if final and outbox.records_refusals:
             outbox.add_refused(b"".join(final))
-    except (OSError, UnavailableError):  # a full disk must not keep the outbox from draining
+    except OSError, UnavailableError:  # a full disk must not keep the outbox from draining
         _log.exception("%d refused events aren't written to the outbox", len(refusals))
         return False
     return True

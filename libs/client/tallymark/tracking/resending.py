@@ -134,7 +134,7 @@ class _ClaimedFile:
                     entry = read(self._language, line)
                 except NotFoundError as error:
                     self._keep(line, "unknown_metric", error.message)
-                except (ValueError, TallymarkError):
+                except ValueError, TallymarkError:
                     self._keep(
                         line, "invalid_argument", "the line is damaged, or its value doesn't suit its metric"
                     )

@@ -9,14 +9,12 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec import inspect
 
 from tallymark_documents.fields.kinds import Converter, Interval, interval
-
-Document = TypeVar("Document", bound=msgspec.Struct)
 
 
 class _Field(NamedTuple):
@@ -26,7 +24,9 @@ class _Field(NamedTuple):
     is_optional: bool
 
 
-def convert(kind: type[Document], result: object, decimals: int | None = None, /, **given: Any) -> Document:
+def convert[Document: msgspec.Struct](
+    kind: type[Document], result: object, decimals: int | None = None, /, **given: Any
+) -> Document:
     """Return a result as a document.
 
     Args:

@@ -13,7 +13,7 @@ from typing import Any, Final, Union, cast, get_args, get_origin
 import msgspec
 
 from tallymark import Period
-from tallymark_documents.fields.conversion import Document, attribute_of
+from tallymark_documents.fields.conversion import attribute_of
 from tallymark_documents.fields.kinds import Interval, Timestamp, Units
 from tallymark_protocol.amounts import ScaledInt
 
@@ -21,7 +21,7 @@ _TYPES: Final[dict[Any, Any]] = {ScaledInt: Units, Decimal: Units, dt.datetime: 
 _SDK_ONLY: Final = ("account_id", "decimals")  # a document has the account as text, and amounts in units
 
 
-def mirrors(
+def mirrors[Document: msgspec.Struct](
     result: type[msgspec.Struct], without: Collection[str] = ()
 ) -> Callable[[type[Document]], type[Document]]:
     """Return a decorator that adds a result type's fields to a document, with their comments.

@@ -23,7 +23,9 @@ _FIELD: Final = re.compile(r"^((?:    # .*\n)*)    (\w+): (.*(?:\n    [ )\]].*)*
 _COMMENT: Final = re.compile(r"  # (?!noqa|type:)(.*)")
 
 
-def schema_components(kinds: Sequence[Any], ref_template: str) -> tuple[Sequence[Any], dict[str, Any]]:
+def schema_components(
+    kinds: Sequence[Any], ref_template: str
+) -> tuple[Sequence[dict[str, Any]], dict[str, Any]]:
     """Return the same as `msgspec.json.schema_components`, with the fields' comments as descriptions."""
     schemas, components = msgspec.json.schema_components(kinds, ref_template=ref_template)
     for kind in _structs_in(kinds):

@@ -37,7 +37,7 @@ def check_encoding(name: str) -> None:
         b"a".decode(name)
     except UnicodeError:
         pass  # such as utf-16, whose characters have two bytes
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise InvalidRequestError(f"{name!r:.40} is not an encoding of text, such as cp1252") from None
 
 

@@ -107,7 +107,7 @@ def texts_of(values: list[Any]) -> pa.Array:
     if kinds == {int}:
         try:
             return pa.array(values, pa.int64()).cast(pa.string())
-        except (OverflowError, pa.ArrowInvalid):
+        except OverflowError, pa.ArrowInvalid:
             pass
     if not kinds <= {str}:
         values = list(map(_text, values))

@@ -62,7 +62,7 @@ def check_sheets(workbook: BinaryIO, wanted: str | None) -> None:
                         f"the sheet {name!r:.60} reaches to column {area.columns:,} of row {area.rows:,}, "
                         "but is almost empty: delete the rows and columns between its table and the last cell"
                     )
-    except (zipfile.BadZipFile, KeyError, OSError, EOFError, NotImplementedError, RuntimeError):
+    except zipfile.BadZipFile, KeyError, OSError, EOFError, NotImplementedError, RuntimeError:
         return  # whoever reads the sheets says what is wrong
 
 

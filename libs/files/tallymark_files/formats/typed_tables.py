@@ -148,7 +148,9 @@ class WorkbookTable(Table):
                 check_sheets(data, sheet)
                 data.seek(0)
                 workbook = CalamineWorkbook.from_filelike(data)
-                self._sheet = workbook.get_sheet_by_name(_chosen_sheet(workbook, sheet))
+                self._sheet = workbook.get_sheet_by_name(
+                    _chosen_sheet(workbook, sheet), load_merged_cells=False
+                )
             except (CalamineError, ValueError, OSError) as error:
                 raise InvalidRequestError(f"the workbook can't be read: {error!s:.300}") from error
         first = [
@@ -209,7 +211,7 @@ def _chosen_sheet(workbook: Any, wanted: str | None) -> str:
         return wanted
     if len(names) == 1:
         return names[0]
-    filled = [name for name in names if _has_table(workbook.get_sheet_by_name(name))]
+    filled = [name for name in names if _has_table(workbook.get_sheet_by_name(name, load_merged_cells=False))]
     if len(filled) > 1:
         raise InvalidRequestError(
             f"the workbook has {len(filled)} sheets with rows, so say which one to load: --sheet NAME, of "

@@ -241,7 +241,7 @@ class EarlierProperties:
         """Return the values of stored events in some dimensions; none if they are unknown or too many."""
         try:
             rows = await in_kept_time(partial(self._client.breakdown, None, metric, group_by=list(keys)))
-        except (NotAllowedError, InvalidRequestError):  # the key may only store events, or too many values
+        except NotAllowedError, InvalidRequestError:  # the key may only store events, or too many values
             return []
         values = [
             tuple((key, value) for key, value in row.group.items() if isinstance(value, str))

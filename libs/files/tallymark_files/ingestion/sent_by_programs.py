@@ -56,7 +56,7 @@ class SentAsWell:
             return
         try:
             page = await self._client.page_of_events(account, time, time + 1, metric_code=events.metric)
-        except (NotAllowedError, InvalidRequestError):  # the key may not read events, or they were dropped
+        except NotAllowedError, InvalidRequestError:  # the key may not read events, or they were dropped
             return
         # Ids of so many bytes are those that loads make: equal events of files are known by them.
         others = [

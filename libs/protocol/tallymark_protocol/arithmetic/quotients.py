@@ -77,7 +77,7 @@ def held_of(text: str) -> Held:
         return NOTHING_HELD
     try:
         held = Held._make(map(int, text.split(" ")))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         held = None
     if held is None or held.length_ns < 0 or held.divisor < 1:
         raise RemoteProtocolError(f"{text!r:.100} is not a valid level over time")

@@ -156,7 +156,7 @@ def account_column(accounts: list[Any], numbers: Mapping[str, int] = NO_NUMBERS)
     if set(map(type, accounts)) != _INTS:
         try:
             accounts = [*map(numbers.__getitem__, accounts)]  # the quick way, for names alone
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             accounts = [
                 numbers[account] if account in numbers else check_account_id(account) for account in accounts
             ]
@@ -252,7 +252,9 @@ def id_column(ids: list[Any]) -> Ids | None:
     if kinds == _TEXTS:
         text, lengths = _TEXT_TAG.join(["", *ids]), [*map(len, ids)]
         if text.isascii() and min(lengths) > 0 and max(lengths) < limits.EVENT_ID_BYTES_MAX:
-            return packed("I", [*map(add, accumulate(lengths), range(1, len(ids) + 1))]), text.encode()
+            return packed(
+                "I", [*map(add, accumulate(lengths), range(1, len(ids) + 1), strict=True)]
+            ), text.encode()
     elif kinds == _INTS and 0 <= (least := min(ids)) <= (greatest := max(ids)) <= limits.VALUE_MAX:
         length = int_length(least)
         if length == int_length(greatest):

@@ -734,7 +734,7 @@ def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
         changes = bytes.fromhex(properties.get("changes", ""))
         starts_ns = to_ns(properties["starts_at"]) if "starts_at" in properties else None
         expires_ns = to_ns(properties["expires_at"]) if "expires_at" in properties else None
-    except (ValueError, InvalidRequestError):
+    except ValueError, InvalidRequestError:
         return None
     if changes:
         return Terms(amount, None, None, expires_ns, changes, overage_max, revised, revises, is_paid, label)

@@ -125,7 +125,7 @@ def data_version() -> str:
     try:
         with resources.files("tzdata.zoneinfo").joinpath("tzdata.zi").open("rb") as file:
             found = _VERSION.match(file.readline())
-    except (ModuleNotFoundError, OSError):
+    except ModuleNotFoundError, OSError:
         return ""
     return f"{found[1].decode()}.{_READING}" if found else ""
 

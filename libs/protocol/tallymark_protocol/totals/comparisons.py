@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Mapping
 from decimal import Decimal
 from itertools import chain, islice
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -19,13 +19,12 @@ from tallymark_protocol.messages import ChangeOrder, ComparedCounts, Comparison,
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.values.name_search import name_test
 
-Total = TypeVar("Total", int, Decimal)
 RowsByAccount = Mapping[int, Row]
 
 _ACCOUNTS_PER_STEP: Final = 256
 
 
-def score(order: ChangeOrder, now: Total, before: Total) -> Total:
+def score[Total: (int, Decimal)](order: ChangeOrder, now: Total, before: Total) -> Total:
     """Return the score by which an account ranks. The highest score comes first; names break ties."""
     if order == "total":
         return now

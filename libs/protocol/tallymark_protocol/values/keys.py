@@ -58,14 +58,14 @@ def claims_of(token: str, secrets: Sequence[bytes]) -> TokenClaims | None:
     text = token.removeprefix(TOKEN_PREFIX)
     try:
         data = base64.b64decode(text + "=" * (-len(text) % 4), b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None
     signature, body = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
     if not any(hmac.compare_digest(signature, _signature(body, secret)) for secret in secrets):
         return None
     try:
         return msgspec.msgpack.decode(body, type=TokenClaims)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

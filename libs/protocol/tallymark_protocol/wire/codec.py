@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from functools import reduce
 from operator import or_
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -20,8 +20,6 @@ from tallymark_protocol.errors import (
     error_from_wire,
 )
 from tallymark_protocol.messages import CALLS, Appended, Call, Receipt
-
-T = TypeVar("T")
 
 encode: Final = msgspec.msgpack.Encoder().encode
 """Encode a message (or any value that msgspec knows): `encode(message) -> bytes`."""
@@ -36,7 +34,7 @@ _decoders: dict[Any, Any] = {}
 _DECODE_ERRORS: Final = (ValueError, RecursionError, TypeError, OverflowError)
 
 
-def decode(kind: type[T], body: bytes | bytearray | memoryview) -> T:
+def decode[T](kind: type[T], body: bytes | bytearray | memoryview) -> T:
     """Decode a body as `kind`.
 
     Raises:
@@ -87,7 +85,7 @@ def _malformed(what: str, error: BaseException) -> RemoteProtocolError:
     return RemoteProtocolError(f"malformed {what}: {error}")
 
 
-def checked(message: T, what: str) -> T:
+def checked[T](message: T, what: str) -> T:
     """Return a message that was made of a caller's arguments. Raises InvalidRequestError."""
     try:
         return msgspec.msgpack.decode(encode(message), type=type(message))

@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-C = TypeVar("C")
 
 
-class FairSemaphore(Generic[C]):
+class FairSemaphore[C]:
     """Slots for long work. Call `release` once for each `acquire` that has returned.
 
     Args:

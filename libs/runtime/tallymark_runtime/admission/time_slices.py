@@ -160,7 +160,7 @@ class SlicedCoroutine(Coroutine[Any, Any, None]):
         """Close the coroutine."""
         self._coroutine.close()
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         """Refuse to be awaited: only a task calls `send`."""
         raise NotImplementedError
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -26,8 +25,6 @@ from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
 
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 RETRY_S = 0.2  # between attempts to reach the coordinator
 
@@ -170,7 +167,7 @@ class Catalog:
         changed.set()
 
 
-class RecordCatalog(Catalog, Generic[S]):
+class RecordCatalog[S: msgspec.Struct](Catalog):
     """Follows records of one kind, and calls `on_change` after each. An unreadable record counts as absent.
 
     Attributes:
@@ -298,7 +295,7 @@ class AssignmentCatalog(RecordCatalog[Assignment]):
         return () if assignment is None else assignment.nodes
 
 
-def readable(kind: type[S], item: KeyValue) -> S | None:
+def readable[S: msgspec.Struct](kind: type[S], item: KeyValue) -> S | None:
     """Decode a value as `kind`; log a warning and return None where that fails."""
     try:
         return decode_value(kind, item)

@@ -20,8 +20,6 @@ initial plan, `move_switch` for a move to more partitions, `clock_record` for a 
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import msgspec
 
 from tallymark_protocol import limits
@@ -33,8 +31,6 @@ from tallymark_protocol.model import EventSource
 from tallymark_protocol.release import FIRST_VERSION
 from tallymark_protocol.values.partitions import Move
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, absent
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 METRICS = KeyPrefix.METRICS.value
 SENDERS = KeyPrefix.SENDERS.value  # the alerts role has the records
@@ -274,7 +270,7 @@ def epoch_of(item: KeyValue) -> int:
     return leader.epoch_base + item.create_revision
 
 
-def decode_value(kind: type[S], item: KeyValue) -> S:
+def decode_value[S: msgspec.Struct](kind: type[S], item: KeyValue) -> S:
     """Decode a value as one of the types above.
 
     Raises:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark_protocol.errors import ErrorCode, TallymarkError
 from tallymark_runtime.coordinator.port import (
@@ -23,8 +23,6 @@ from tallymark_runtime.coordinator.port import (
 )
 from tallymark_runtime.monitoring.instruments import Histogram, count_in
 from tallymark_runtime.system.clock import Clock
-
-T = TypeVar("T")
 
 WATCH: Final = "watch"
 # Fewer bounds than other histograms have: there are many operations, and none is on a hot path.
@@ -87,7 +85,7 @@ class CountedCoordinator:
         """Whether the inner coordinator runs in this process."""
         return self._inner.is_in_process
 
-    async def _counted(self, operation: str, call: Awaitable[T]) -> T:
+    async def _counted[T](self, operation: str, call: Awaitable[T]) -> T:
         began_ns = self._clock.monotonic_ns()
         try:
             result = await call

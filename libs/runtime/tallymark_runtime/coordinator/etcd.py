@@ -262,7 +262,7 @@ class EtcdCoordinator(Coordinator):
 
     async def _watch_on(
         self, endpoint: Endpoint, prefix: bytes, following: int
-    ) -> AsyncGenerator[tuple[list[WatchEvent], int], None]:
+    ) -> AsyncGenerator[tuple[list[WatchEvent], int]]:
         """Watch on one member.
 
         Yield an empty list when the watch is ready, then lists of changes, which may be empty. With each list

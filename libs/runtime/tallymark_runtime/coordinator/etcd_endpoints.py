@@ -24,7 +24,7 @@ import asyncio
 import random
 import ssl
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from grpclib.client import Channel
 from grpclib.const import Status
@@ -38,8 +38,6 @@ from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableErro
 from tallymark_runtime.coordinator.etcd_translation import FOREIGN_ERRORS, NoLeaderError, error_of
 from tallymark_runtime.generated import etcdserverpb as etcd
 from tallymark_runtime.system.tasks import stop_tasks
-
-T = TypeVar("T")
 
 # A member without a leader refuses instead of waiting, and ends its watches.
 METADATA: Final = (("hasleader", "true"),)
@@ -75,7 +73,7 @@ def probe(prefix: bytes) -> etcd.RangeRequest:
     return etcd.RangeRequest(key=prefix or b"\0", count_only=True)
 
 
-async def isolated(call: Coroutine[Any, Any, T]) -> T:
+async def isolated[T](call: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine of grpclib's in a task of its own; cancelling the caller cancels it."""
     caller = asyncio.current_task()
     assert caller is not None, "a coroutine runs in a task"
@@ -148,7 +146,7 @@ class Endpoint:
             self._token = (await etcd.AuthStub(self.channel()).authenticate(request)).token
         event.metadata["token"] = self._token
 
-    async def call(self, ask: Callable[[Channel], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+    async def call[T](self, ask: Callable[[Channel], Coroutine[Any, Any, T]], timeout_s: float) -> T:
         """Send the member a request that needs the quorum.
 
         Raises:
@@ -174,7 +172,7 @@ class Endpoint:
                 lambda channel: etcd.KvStub(channel).range(self.probe, metadata=METADATA), timeout_s
             )
 
-    async def ask(self, ask: Callable[[Channel], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+    async def ask[T](self, ask: Callable[[Channel], Coroutine[Any, Any, T]], timeout_s: float) -> T:
         """Send the member a request that it may answer without the quorum.
 
         Raises:
@@ -319,7 +317,7 @@ class Endpoints:
             limit_s = min(_BACK_OFF_S * 2 ** min(rounds, 10), _BACK_OFF_MAX_S)
             await asyncio.sleep(limit_s * self._rng.uniform(0.5, 1.0))
 
-    async def repeat(
+    async def repeat[T](
         self, ask: Callable[[Channel], Coroutine[Any, Any, T]], *, attempt_s: float = ATTEMPT_S
     ) -> T:
         """Ask until an answer comes or time is up. For calls that may be executed twice.
@@ -342,7 +340,7 @@ class Endpoints:
 
         return await self._repeat(attempt)
 
-    async def each(self, ask: Callable[[Channel], Coroutine[Any, Any, T]]) -> list[T]:
+    async def each[T](self, ask: Callable[[Channel], Coroutine[Any, Any, T]]) -> list[T]:
         """Ask every member at the same time for data that it has without the quorum.
 
         Members without an answer are left out.
@@ -367,7 +365,7 @@ class Endpoints:
             raise errors[0]
         return found
 
-    async def once(self, ask: Callable[[Channel], Coroutine[Any, Any, T]]) -> T:
+    async def once[T](self, ask: Callable[[Channel], Coroutine[Any, Any, T]]) -> T:
         """Find a member that reaches a quorum, then ask it, once.
 
         Raises:
@@ -402,7 +400,7 @@ class Endpoints:
                 endpoint.release(channel)
             await self.back_off(failures)
 
-    async def _repeat(
+    async def _repeat[T](
         self, attempt: Callable[[Endpoint, float], Coroutine[Any, Any, T]], deadline: float | None = None
     ) -> T:
         loop = asyncio.get_running_loop()

@@ -14,7 +14,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from tallymark_framing.shields import shield
 from tallymark_protocol import limits
@@ -42,13 +42,12 @@ from tallymark_runtime.system.clock import Clock
 
 __all__ = ["DamagedStateError", "FileCoordinator", "MemoryCoordinator", "read_image", "write_image"]
 
-T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 _QUEUE_MAX: Final = 10_000  # mutations waiting for the write before them
 
 
-class _Mutation(Generic[T]):
+class _Mutation[T]:
     """A mutation in the queue."""
 
     __slots__ = ("apply", "future", "result")
@@ -265,7 +264,7 @@ class MemoryCoordinator(Coordinator):
         self._leases.remove(lease)
         try:
             await self._mutate(_deletion([lease]))
-        except (UnavailableError, asyncio.CancelledError):
+        except UnavailableError, asyncio.CancelledError:
             # The lease has ended, so its keys must be deleted, even if the caller has gone.
             self._spawn(self._delete_bound([lease]))
             raise

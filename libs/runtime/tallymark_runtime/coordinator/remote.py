@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -30,8 +30,6 @@ from tallymark_runtime.coordinator.port import (
     WatchEvent,
 )
 from tallymark_runtime.network.peer import PeerClient
-
-T = TypeVar("T")
 
 _POLL_S: Final = 20.0  # how long a poll may wait for events
 _POLL_MAX_S: Final = 60.0  # the longest wait, whatever the caller asks for

@@ -26,7 +26,6 @@ from tallymark_runtime.system.system_calls import open_scheduler_figures
 TICK_NS: Final = 5_000_000
 STALL_NS: Final = 10_000_000  # a tick that is so late is a stall
 _SAMPLE_NS: Final = 5_000_000  # the thread samples once a tick is so late
-_COLLECTOR_LOCK: Final = threading.Lock()  # the loop samples too, and the collector has one switch
 
 Cause = Literal["computing", "garbage_collection", "no_processor", "interpreter_lock", "system_call"]
 
@@ -144,24 +143,6 @@ class StallWatch:
                 self._sampled = due_ns, _sample_of(loop_thread, is_late)
 
 
-@contextlib.contextmanager
-def _without_collections() -> Iterator[None]:
-    """Keep the garbage collector from running while the frames of other threads are read.
-
-    Python 3.11 may collect while it makes a frame object. The collection lets the other thread go on, so
-    the object points to freed memory, or the process deadlocks (CPython's gh-106883).
-    """
-    with _COLLECTOR_LOCK:
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            yield
-        finally:
-            if was_enabled:
-                gc.enable()
-
-
-@_without_collections()
 def _sample_of(loop_thread: int | None, was_locked_out: bool) -> Sample:
     frames = sys._current_frames()
     # This frame would form a cycle with `frames`, and keep the arrays of all threads' frames until a full

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark_framing.addresses import host_and_port, open_link
 from tallymark_framing.endpoint import BodyPiece
@@ -29,8 +29,6 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_protocol.wire.frames import Frame
-
-T = TypeVar("T")
 
 _CLOSE_TIMEOUT_S: Final = 1.0  # for writing out what is queued
 
@@ -237,7 +235,7 @@ class PeerClient(LinkOwner):
             link.request(reply, kind, *parts, timeout_s=max(deadline - loop.time(), 0.001))
         return await reply.future
 
-    async def call(self, call: Call, kind: type[T], *, timeout_s: float = 30.0) -> T:
+    async def call[T](self, call: Call, kind: type[T], *, timeout_s: float = 30.0) -> T:
         """Make a call and decode its result as `kind`. Raises what `request` does."""
         frame = await self.request(FrameType.CALL, encode(call), timeout_s=timeout_s)
         return decode(kind, frame.body)

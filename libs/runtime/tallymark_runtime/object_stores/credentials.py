@@ -59,7 +59,7 @@ def google_credentials() -> dict[str, Any]:
         return {}
     try:
         kind = json.loads(path.read_bytes())["type"]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         raise ValueError(f"the file {path} has no Google credentials") from None
     if kind in _GOOGLE_KNOWN:
         return {}
@@ -109,7 +109,7 @@ def azure_login() -> dict[str, Any]:
         # The command line begins the file with a byte order mark, and leaves it without subscriptions at a
         # logout.
         has_login = bool(json.loads(profile.read_text("utf-8-sig"))["subscriptions"])
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return {}
     return {"use_azure_cli": True} if has_login and shutil.which("az") else {}
 

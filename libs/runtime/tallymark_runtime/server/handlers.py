@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Collection
-from typing import Any, NamedTuple, TypeVar, cast, get_args, get_type_hints
+from typing import Any, NamedTuple, cast, get_args, get_type_hints
 
 from tallymark_protocol.messages import CALLS, Call, Message
 from tallymark_protocol.permissions import EVERYTHING, Permissions
 from tallymark_runtime.auth.access import Access
 from tallymark_runtime.server.audited_changes import Actor, actor_of
 from tallymark_runtime.server.connection import ServerConnection
-
-Method = TypeVar("Method", bound=Callable[..., Awaitable[Message]])
 
 
 class Origin(NamedTuple):
@@ -39,7 +37,7 @@ class Origin(NamedTuple):
         return actor_of(self.access, self.connection)
 
 
-def handles(method: Method) -> Method:
+def handles[Method: Callable[..., Awaitable[Message]]](method: Method) -> Method:
     """Make a method the handler of some calls.
 
     The annotation of the first argument is a call, a union of calls, or a base class that is no call itself.

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import random
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.messages import Call
@@ -20,8 +20,6 @@ from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.network.peer import PeerClient, PeerOptions
 from tallymark_runtime.network.pool import POOL_OPTIONS, PeerPool
 from tallymark_runtime.system.tasks import stop_tasks
-
-T = TypeVar("T")
 
 ASK_S: Final = 2.0  # how long a leader may take to answer a question
 CATCH_UP_S: Final = 0.25  # between two questions to the coordinator for the leaders
@@ -99,7 +97,9 @@ class StoreConnections:
         """Return the connection to the store at an address; None if there is no such store."""
         return None if address is None else self._peers.get(address)
 
-    async def ask_leader(self, partition: int, question: Call, kind: type[T], timeout_s: float = ASK_S) -> T:
+    async def ask_leader[T](
+        self, partition: int, question: Call, kind: type[T], timeout_s: float = ASK_S
+    ) -> T:
         """Ask a partition's leader once. Raises TallymarkError."""
         peer = self.get(self.leaders.address(partition))
         if peer is None:

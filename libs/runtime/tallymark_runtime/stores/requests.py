@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tallymark_framing.long_results import decode_in_turns
 from tallymark_protocol.errors import ErrorCode, TallymarkError, UnavailableError
@@ -40,7 +40,6 @@ from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.server.frame_server import call_deadline
 from tallymark_runtime.stores.connections import StoreConnections
 
-T = TypeVar("T")
 Question = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts | StoreNameList | StoreBills | StoreSpend
 
 RETRY_S: Final = 0.02  # between attempts to reach a partition's leader; doubled up to ...
@@ -152,7 +151,7 @@ class Asking:
 
     # ------------------------------------------------------------ questions
 
-    async def ask(
+    async def ask[T](
         self, partition: int, question: Question, kind: type[T], *, deadline: float | None = None
     ) -> T:
         """Ask about a partition, again after a failure that may pass, until the caller's time is nearly up.
@@ -197,7 +196,7 @@ class Asking:
             await self._wait_news(partition, wait)
             delay = min(delay * 2, RETRY_MAX_S)
 
-    async def ask_once(self, partition: int, question: Call, kind: type[T]) -> T:
+    async def ask_once[T](self, partition: int, question: Call, kind: type[T]) -> T:
         """Ask a partition's leader once, within the time of the present call. Raises TallymarkError."""
         if isinstance(near := self.answer_now(partition, question), kind):
             return near
@@ -247,7 +246,7 @@ class Asking:
             return False
         return True
 
-    async def call(self, address: str, call: Call, kind: type[T], timeout_s: float) -> T:
+    async def call[T](self, address: str, call: Call, kind: type[T], timeout_s: float) -> T:
         """Make a call to the store at an address, once.
 
         Raises:

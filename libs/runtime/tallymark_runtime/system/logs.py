@@ -240,7 +240,7 @@ def remove(handler: ThreadedHandler) -> None:
 def _is_terminal(stream: TextIO) -> bool:
     try:
         return os.isatty(stream.fileno())
-    except (OSError, ValueError):  # io.UnsupportedOperation is both
+    except OSError, ValueError:  # io.UnsupportedOperation is both
         return False
 
 

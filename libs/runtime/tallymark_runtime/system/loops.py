@@ -7,13 +7,11 @@ import contextlib
 import os
 import signal
 from collections.abc import Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from tallymark_framing.polling import Polling
 from tallymark_framing.write_turns import turn_of
 from tallymark_runtime.system.clock import Clock
-
-T = TypeVar("T")
 
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _POLL_S = 0.001
@@ -28,7 +26,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     return uvloop.new_event_loop()
 
 
-def run(
+def run[T](
     main: Callable[[asyncio.Event], Coroutine[Any, Any, T]], on_stop: Callable[[], None] = lambda: None
 ) -> T:
     """Run `main(stop)` to its end on a loop of its own and return what it returns.
@@ -54,7 +52,7 @@ def polling(window_us: int, clock: Clock) -> Iterator[None]:
         turn.polling = None
 
 
-def shared_task(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def shared_task[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a task for callers that each await it by `shield`.
 
     The task's error counts as seen: when all callers have given up, asyncio would complain about it.
@@ -73,7 +71,7 @@ async def poll_until(is_done: Callable[[], bool]) -> None:
         await asyncio.sleep(_POLL_S)
 
 
-async def _with_signals(
+async def _with_signals[T](
     main: Callable[[asyncio.Event], Coroutine[Any, Any, T]], on_stop: Callable[[], None]
 ) -> T:
     loop = asyncio.get_running_loop()

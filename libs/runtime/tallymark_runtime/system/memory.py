@@ -49,7 +49,7 @@ def available_memory(limits: Sequence[str]) -> int:
     for name in limits:
         try:
             text = Path(name).read_text(encoding="ascii").strip()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue  # the root cgroup has no such file
         if text.isdecimal() and int(text) > 0:  # "max" is no limit
             memory = min(memory, int(text))

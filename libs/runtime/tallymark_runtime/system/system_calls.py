@@ -144,7 +144,7 @@ def has_unread_bytes(descriptor: int) -> bool:
     """Return whether bytes wait in a socket. False for a socket that has failed."""
     try:
         return any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
@@ -159,9 +159,8 @@ def process_facts(name: str, process: int | str = "self") -> str:
 
 # ---------------------------------------------------------------- memory
 
-# Linux would count the whole range against its memory. `mmap` names the flag only since Python 3.13, and the
-# number means something else on macOS.
-_MAP_NORESERVE: Final = getattr(mmap, "MAP_NORESERVE", 0x4000) if IS_LINUX else 0
+# Without this flag, Linux would count the whole range against its memory.
+_MAP_NORESERVE: Final = mmap.MAP_NORESERVE if IS_LINUX else 0
 _M_TRIM_THRESHOLD: Final = -1  # of glibc's malloc.h
 _M_TOP_PAD: Final = -2
 _M_ARENA_MAX: Final = -8

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 
 class Service(Protocol):
@@ -20,10 +20,7 @@ class Service(Protocol):
         ...
 
 
-S = TypeVar("S", bound=Service)
-
-
-async def started(service: S) -> S:
+async def started[S: Service](service: S) -> S:
     """Start a service and return it. If the start fails or is cancelled, close the service."""
     try:
         await service.start()

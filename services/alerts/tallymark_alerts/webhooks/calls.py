@@ -13,7 +13,7 @@ import base64
 import binascii
 import hashlib
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -67,8 +67,6 @@ from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, as_read, unchanged
 from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - the prefix of every secret
 _SECRET_BYTES: Final = 32
@@ -362,7 +360,7 @@ def check_secret(secret: str) -> None:
     if secret.startswith(SECRET_PREFIX):
         try:
             key = base64.b64decode(secret.removeprefix(SECRET_PREFIX).encode(), validate=True)
-        except (binascii.Error, UnicodeError):
+        except binascii.Error, UnicodeError:
             key = b""
     if not _SECRET_BYTES_MIN <= len(key) <= _SECRET_BYTES_MAX:
         raise InvalidRequestError(
@@ -431,7 +429,7 @@ def _describe(
     )
 
 
-def _readable(kind: type[S], item: KeyValue | None) -> S | None:
+def _readable[S: msgspec.Struct](kind: type[S], item: KeyValue | None) -> S | None:
     if item is None:
         return None
     try:

@@ -22,7 +22,7 @@ import asyncio
 import hashlib
 import logging
 from collections.abc import Coroutine, Iterable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -48,7 +48,6 @@ from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 CLAIM_STEP_S: Final = 0.1  # the time by which an instance lets each one with fewer webhooks go first
 CLAIMS_MAX: Final = 16  # webhooks claimed at a time
@@ -79,7 +78,7 @@ def _weight(instance: str, name: str) -> bytes:
     return hashlib.blake2b(f"{instance}/{name}".encode(), digest_size=8).digest()
 
 
-async def _all(steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def _all[T](steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run coroutines side by side and wait for all; then raise the first failure.
 
     A coroutine that went on would interfere with the next round's coroutine for the same webhook.

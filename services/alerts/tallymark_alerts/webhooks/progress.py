@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 RETRY_FIRST_S: Final = 0.1  # after a failed request to the coordinator or the stores
 RETRY_MOST_S: Final = 5.0
@@ -238,7 +237,7 @@ class ProgressWriter:
             await asyncio.sleep(delay_s)
             delay_s = min(delay_s * 2, RETRY_MOST_S)
 
-    async def _patiently(self, ask: Callable[[], Awaitable[T]]) -> T:
+    async def _patiently[T](self, ask: Callable[[], Awaitable[T]]) -> T:
         """Ask the coordinator until it answers. Raise an error that repeating can't cure."""
         delay_s = RETRY_FIRST_S
         while True:

@@ -100,7 +100,7 @@ def retry_after_ns(value: str, now_ns: int) -> int:
         return min(int(value) * SECOND, RETRY_AFTER_NS_MAX)
     try:
         at = email.utils.parsedate_to_datetime(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0
     if at.tzinfo is None:
         at = at.replace(tzinfo=dt.UTC)  # two of the three forms of an HTTP date have no zone, but all are UTC

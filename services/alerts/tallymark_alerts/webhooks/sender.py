@@ -218,7 +218,7 @@ class HttpSender:
             async with asyncio.timeout(self._timeout_s) as deadline:
                 try:
                     return await self._post(headers, body, attempt, deadline)
-                except (aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError):
+                except aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError:
                     if attempt.answer.status or not attempt.is_reused:
                         raise
                 # The endpoint closed an idle connection at the moment when it was used again.

@@ -134,7 +134,7 @@ def check_item_count(count: int) -> None:
         raise problem(413, "too_large", detail)
 
 
-def counted(request: Any, *, is_metrics: bool) -> Generator[None, None, None]:
+def counted(request: Any, *, is_metrics: bool) -> Generator[None]:
     """Count the resources, scopes, instruments, points and spans of an export, in steps.
 
     Raises ProblemError if they are too many.

@@ -27,7 +27,7 @@ def describe(routes: list[Route], version: str) -> dict[str, Any]:
     for component in components.values():
         for field in component.get("properties", {}).values():
             _describe_default(field)
-    by_kind = list(zip(kinds, schemas, strict=True))
+    by_kind: list[tuple[Any, dict[str, Any]]] = list(zip(kinds, schemas, strict=True))
 
     def schema_of(kind: Any) -> dict[str, Any]:
         return next(schema for known, schema in by_kind if known is kind)

@@ -7,13 +7,10 @@ from __future__ import annotations
 
 import base64
 import binascii
-from typing import TypeVar
 
 import msgspec
 
 from tallymark import InvalidRequestError
-
-T = TypeVar("T")
 
 
 def encoded(data: bytes) -> str:
@@ -25,7 +22,7 @@ def decoded(cursor: str) -> bytes:
     """Return the bytes of a cursor. Raises InvalidRequestError."""
     try:
         return base64.b64decode(cursor + "=" * (-len(cursor) % 4), b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None
 
 
@@ -34,9 +31,9 @@ def packed(position: object) -> str:
     return encoded(msgspec.msgpack.encode(position))
 
 
-def unpacked(cursor: str, kind: type[T]) -> T | None:
+def unpacked[T](cursor: str, kind: type[T]) -> T | None:
     """Return the position in a cursor of `packed`; None for the first page. Raises InvalidRequestError."""
     try:
         return msgspec.msgpack.decode(decoded(cursor), type=kind) if cursor else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidRequestError(f"{cursor!r:.40} isn't a valid cursor") from None

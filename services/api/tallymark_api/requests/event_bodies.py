@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -18,8 +18,6 @@ from tallymark_documents.cloud_events import BATCH, ONE, CloudEvent, from_header
 from tallymark_documents.problems import RefusedEvent, problem
 from tallymark_documents.usage import NewEvent
 from tallymark_documents.values import decimal_decoder
-
-T = TypeVar("T", NewEvent, CloudEvent)
 
 LINES: Final = frozenset(
     {"application/x-ndjson", "application/jsonl", "application/x-jsonlines", "application/jsonlines"}
@@ -43,7 +41,7 @@ def events_of(body: bytes, content_type: str) -> tuple[list[tuple[int, NewEvent]
             found: NewEvent | list[NewEvent] = _lines_decoder.decode_lines(body)
         else:
             found = _decoder.decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return _one_by_one(body, has_lines=has_lines)
     events = found if isinstance(found, list) else [found]
     check_count(len(events))
@@ -83,7 +81,7 @@ def has_cloud_lines(body: bytes, content_type: str) -> bool:
         return False
     try:
         document = _any_decoder.decode(line)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return False
     return isinstance(document, dict) and "specversion" in document
 
@@ -103,7 +101,9 @@ def _documents(body: bytes, *, has_lines: bool) -> list[Any]:
     return items
 
 
-def _each(items: list[Any], kind: type[T]) -> tuple[list[tuple[int, T]], list[RefusedEvent]]:
+def _each[T: (NewEvent, CloudEvent)](
+    items: list[Any], kind: type[T]
+) -> tuple[list[tuple[int, T]], list[RefusedEvent]]:
     good, refused = [], []
     for index, item in enumerate(items):
         try:

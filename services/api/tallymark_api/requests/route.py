@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from tallymark_api.stripe.follower import StripeFollower
     from tallymark_api.uploads.messages import Way
     from tallymark_api.uploads.worker_pool import FileReaders
-
-T = TypeVar("T")
 
 
 class ApiContext(NamedTuple):
@@ -74,7 +72,7 @@ class Call(msgspec.Struct, frozen=True):
     caller: CallerId = OPEN_CALLERS  # for whom the request counts
     warnings: list[InputWarning] = []  # for the response; the handler appends to them
 
-    async def hold(self, resource: AbstractAsyncContextManager[T]) -> T:
+    async def hold[T](self, resource: AbstractAsyncContextManager[T]) -> T:
         """Enter a context that ends with the request."""
         assert self.ends is not None, "the executor has made the call"
         if not self.ends:

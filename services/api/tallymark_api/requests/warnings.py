@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from tallymark_api.requests.large_responses import Pieces
 from tallymark_documents.warnings import warning_out
 from tallymark_protocol.input_warnings import InputWarning, merged
-
-Body = TypeVar("Body", bytes, Pieces)
 
 HEADER: Final = "Tallymark-Warnings"
 _HEADER_WARNINGS_MAX: Final = 5  # proxies have as little as 4 KiB for all headers of a response
@@ -31,7 +29,7 @@ def header_of(warnings: Iterable[InputWarning]) -> str:
     return msgspec.json.encode([warning_out(one, has_events=False) for one in first]).decode()
 
 
-def with_warnings(document: Body, warnings: Iterable[InputWarning]) -> Body:
+def with_warnings[Body: (bytes, Pieces)](document: Body, warnings: Iterable[InputWarning]) -> Body:
     """Return a JSON object with the further field `warnings`. Long documents exist only as bytes."""
     if isinstance(document, Pieces):
         return Pieces([*document[:-2], _with_field(b"".join(document[-2:]), warnings)])

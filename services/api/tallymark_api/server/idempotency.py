@@ -98,7 +98,7 @@ class _Request:
                     return msgspec.msgpack.decode(
                         self._cipher.decrypt(entry.sealed, [self.digest]), type=_Kept
                     )
-                except (InvalidTag, msgspec.DecodeError):
+                except InvalidTag, msgspec.DecodeError:
                     return None
         return None
 

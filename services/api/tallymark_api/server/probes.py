@@ -49,7 +49,7 @@ class Probes(NamedTuple):
         try:
             permissions, key_digest = permissions_of(request)
             _check_monitors(permissions)
-        except (ProblemError, TallymarkError):
+        except ProblemError, TallymarkError:
             key_digest = b""
         return self.health(request.raw_path, tells_why=bool(key_digest))
 

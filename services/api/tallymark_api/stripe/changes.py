@@ -32,7 +32,7 @@ def change_of(event: Event) -> Change | None:
     try:
         after = _subscription_in(fields)
         before = _subscription_in(_merged(fields, event.data.previous_attributes or {}))
-    except (msgspec.ValidationError, LookupError, TypeError):
+    except msgspec.ValidationError, LookupError, TypeError:
         return None
     if after.items.has_more or before.items.has_more:
         return None

@@ -215,7 +215,7 @@ class Disputes:
                 try:
                     await self._packs.set_amount(grant, paid)
                     grant = replace(grant, amount=paid, is_lowered=True)
-                except (InvalidRequestError, NotFoundError):  # say, an erased account has the credits
+                except InvalidRequestError, NotFoundError:  # say, an erased account has the credits
                     is_taken_back = False
             elif record.lost_amount and grant.amount == paid:  # an earlier attempt has lowered the grant
                 grant = replace(grant, is_lowered=True)

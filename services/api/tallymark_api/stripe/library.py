@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import aiohttp
 import msgspec
@@ -37,8 +37,6 @@ if TYPE_CHECKING:
     from stripe.params import DisputeListParams, EventListParams, RefundListParams, SubscriptionListParams
     from stripe.params.checkout import SessionListParams
 
-Listed = TypeVar("Listed", Subscription, SubscriptionItem, Checkout, LineItem, Refund, Dispute, Event)
-Decoded = TypeVar("Decoded")
 
 _PAGE: Final = 100  # Stripe's maximum
 _EXPANDED: Final = ("line_items", "payment_intent.latest_charge")
@@ -79,7 +77,7 @@ class StripeReader:
             stripe.WebhookSignature.verify_header(
                 body, header, self._config.webhook_secret, stripe.Webhook.DEFAULT_TOLERANCE
             )
-        except (stripe.SignatureVerificationError, ValueError, TypeError):
+        except stripe.SignatureVerificationError, ValueError, TypeError:
             # The library's message may quote a part of the secret.
             raise InvalidRequestError(
                 "the Stripe-Signature header is missing, wrong or over five minutes old: "
@@ -104,7 +102,7 @@ class StripeReader:
         """
         try:
             found = await self._get(f"/v1/subscription_schedules/{schedule}", SubscriptionSchedule, {})
-        except (_ForbiddenError, InvalidRequestError):
+        except _ForbiddenError, InvalidRequestError:
             return []
         return [
             SubscriptionItem("", await self._price_of(item), start_s, phase.end_date, item.quantity)
@@ -117,7 +115,7 @@ class StripeReader:
         """Return an item's price; without its lookup key and interval if the key may not read prices."""
         try:
             return await self._get(f"/v1/prices/{item.price}", Price, {})
-        except (_ForbiddenError, InvalidRequestError):
+        except _ForbiddenError, InvalidRequestError:
             return Price(item.price, None, Recurring("", "metered" if item.quantity is None else "licensed"))
 
     async def checkout(self, checkout_id: str) -> Checkout:
@@ -147,7 +145,7 @@ class StripeReader:
         params: RefundListParams = {"created": {"gte": since_s}}
         return await self._list("/v1/refunds", Page[Refund], params)
 
-    async def events(
+    async def events[Decoded](
         self, types: Sequence[str], since_s: int, keep: Callable[[Event], Decoded]
     ) -> list[Decoded] | None:
         """Return what `keep` makes of the events of some types from a time on, the oldest first.
@@ -157,7 +155,7 @@ class StripeReader:
         params: EventListParams = {"types": [*types], "created": {"gte": since_s}}
         try:
             return [keep(one) async for one in self._each("/v1/events", Page[Event], params)][::-1]
-        except (_ForbiddenError, InvalidRequestError):
+        except _ForbiddenError, InvalidRequestError:
             return None
 
     async def _with_all_items(self, checkout: Checkout) -> Checkout:
@@ -166,10 +164,12 @@ class StripeReader:
         items = await self._list(f"/v1/checkout/sessions/{checkout.id}/line_items", Page[LineItem], {})
         return msgspec.structs.replace(checkout, line_items=Page(items, has_more=False))
 
-    async def _list(self, path: str, kind: type[Page[Listed]], params: Mapping[str, Any]) -> list[Listed]:
+    async def _list[Listed: (Subscription, SubscriptionItem, Checkout, LineItem, Refund, Dispute, Event)](
+        self, path: str, kind: type[Page[Listed]], params: Mapping[str, Any]
+    ) -> list[Listed]:
         return [one async for one in self._each(path, kind, params)]
 
-    async def _each(
+    async def _each[Listed: (Subscription, SubscriptionItem, Checkout, LineItem, Refund, Dispute, Event)](
         self, path: str, kind: type[Page[Listed]], params: Mapping[str, Any]
     ) -> AsyncIterator[Listed]:
         after: dict[str, str] = {}
@@ -182,7 +182,7 @@ class StripeReader:
             after = {"starting_after": page.data[-1].id}
         raise InvalidRequestError(f"Stripe lists over {limits.STRIPE_LISTED_MAX:,} objects at {path}")
 
-    async def _get(self, path: str, kind: type[Decoded], params: Mapping[str, Any]) -> Decoded:
+    async def _get[Decoded](self, path: str, kind: type[Decoded], params: Mapping[str, Any]) -> Decoded:
         waits = list(_RATE_LIMIT_WAITS_S)
         while True:
             self.read_count += 1

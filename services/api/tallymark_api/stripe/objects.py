@@ -6,16 +6,14 @@ https://docs.stripe.com/api/checkout/sessions/object.
 
 from __future__ import annotations
 
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import msgspec
-
-T = TypeVar("T")
 
 _CLOSED: Final = frozenset({"won", "lost", "warning_closed", "prevented"})  # states of a dispute
 
 
-class Page(msgspec.Struct, Generic[T], frozen=True):
+class Page[T](msgspec.Struct, frozen=True):
     """A part of a list."""
 
     data: list[T]

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -52,7 +52,6 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 _ACCOUNT: Final = "account"  # the kind of subject that has a plan from Stripe, and no customer
 _BATCH: Final = 100  # signals for which the directory is read once
 # Subjects, of signals and of a comparison each. Stripe allows 25 requests a second in a sandbox.
@@ -430,7 +429,7 @@ class Owner:
         await self._in_batches(list(earlier), follow)
         self._settled = settled
 
-    async def _in_batches(self, things: list[T], work: Callable[[T], Awaitable[None]]) -> None:
+    async def _in_batches[T](self, things: list[T], work: Callable[[T], Awaitable[None]]) -> None:
         """Work through a long list.
 
         The directory is read again and again, or a changed plan's old prices would be applied.
@@ -440,7 +439,7 @@ class Owner:
             await _for_each(things[first : first + 10 * _BATCH], work)
 
 
-async def _for_each(things: Iterable[T], work: Callable[[T], Awaitable[None]]) -> None:
+async def _for_each[T](things: Iterable[T], work: Callable[[T], Awaitable[None]]) -> None:
     """Work on a few things at a time. The first error ends all work, and is raised."""
     left = iter(things)
 

@@ -66,7 +66,7 @@ class FileReader:
                 answer = decoded(await self._reader.readexactly(size))
         except TimeoutError:
             raise _beyond(f"takes over {seconds:.0f} s") from None
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             # The system has ended the process, which had too little memory, or too little time on the
             # processor.
             raise _beyond(f"takes over {self._memory_bytes // 2**20} MiB of memory") from None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TypeVar
 
 from tallymark_framing.shields import shield
 from tallymark_protocol import limits
@@ -16,8 +15,6 @@ from tallymark_runtime.object_stores.urls import open_target
 from tallymark_runtime.stores.erased_accounts import ErasedAccounts, Position
 from tallymark_runtime.system.loops import shared_task
 from tallymark_runtime.system.tasks import stop_tasks
-
-T = TypeVar("T")
 
 
 class KeptErasureList:
@@ -66,7 +63,7 @@ class KeptErasureList:
             if after is None:
                 return
 
-    async def _use(self, work: Callable[[Target], T]) -> T:
+    async def _use[T](self, work: Callable[[Target], T]) -> T:
         try:
             return await asyncio.to_thread(lambda: work(open_target(self._url)))
         except OSError as error:

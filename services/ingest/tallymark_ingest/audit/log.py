@@ -211,7 +211,7 @@ class AuditLog:
         """Read events outside a call. Return None if the account is erased, or the feature deleted."""
         try:
             found: EventsResult = await self._ask_leader(question.partition, question, EventsResult)
-        except (InvalidRequestError, NotFoundError):
+        except InvalidRequestError, NotFoundError:
             return None
         return found
 

@@ -6,7 +6,6 @@ All attempts at a call get an entry of the same name.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from tallymark_ingest.audit.log import AuditLog
 from tallymark_protocol.messages import (
@@ -22,8 +21,6 @@ from tallymark_protocol.messages import (
 from tallymark_runtime.server.audited_changes import Actor, name_of
 from tallymark_runtime.server.handlers import Origin
 from tallymark_runtime.system.clock import Clock
-
-A = TypeVar("A", bound=Message)
 
 
 def entry_for(call: Call, actor: Actor, now_ns: int) -> AuditEntry | None:
@@ -46,7 +43,7 @@ class PassedChanges:
         self._log = log
         self._clock = clock
 
-    async def with_entry(
+    async def with_entry[A: Message](
         self, call: Call, origin: Origin, ask: Callable[[AuditEntry | None], Awaitable[A]]
     ) -> A:
         """Return the answer of `ask`, which gives the call's entry to a leader.

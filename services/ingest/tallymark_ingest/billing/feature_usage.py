@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark_ingest.audit.passed_changes import PassedChanges
 from tallymark_ingest.cluster.node_releases import ALL_ROLES, check_nodes
@@ -31,8 +31,6 @@ from tallymark_protocol.permissions import covers_feature
 from tallymark_runtime.coordinator.port import Coordinator
 from tallymark_runtime.server.handlers import Origin, handles
 from tallymark_runtime.system.clock import Clock
-
-A = TypeVar("A", bound=Message)
 
 _CHECKED_NS: Final = 5 * 10**9  # for which the releases of the nodes aren't read again
 
@@ -99,7 +97,9 @@ class FeatureUsageCalls:
         found = await self._ask(self._leaders.partition_of(call.account_id), call, origin, RefusalsResult)
         return found if covers_feature(origin.permissions, found.feature) else RefusalsResult()
 
-    async def _ask(self, partition: int, call: FeatureUsageCall, origin: Origin, kind: type[A]) -> A:
+    async def _ask[A: Message](
+        self, partition: int, call: FeatureUsageCall, origin: Origin, kind: type[A]
+    ) -> A:
         def ask(entry: AuditEntry | None) -> Awaitable[A]:
             return self._leaders.ask(partition, StoreFeatureUsage(partition, call, entry), kind)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from tallymark_ingest.audit.passed_changes import PassedChanges
 from tallymark_ingest.definitions.plan_drafts import draft_record
@@ -37,8 +36,6 @@ from tallymark_protocol.rules.subscriptions import check_change
 from tallymark_runtime.catalogs.plans import read_plans, unknown_plan
 from tallymark_runtime.coordinator.port import Coordinator
 from tallymark_runtime.server.handlers import Origin, handles
-
-A = TypeVar("A", bound=Message)
 
 
 class SubscriptionCalls:
@@ -99,7 +96,7 @@ class SubscriptionCalls:
 
         return await self._passed.with_entry(call, origin, count)
 
-    async def _ask(
+    async def _ask[A: Message](
         self,
         partition: int,
         call: SubscriptionCall,

@@ -79,5 +79,5 @@ def _fillings(found: dict[bytes, list[KeyValue]]) -> list[Filling]:
 def _customer_count(item: KeyValue) -> int:
     try:
         return len(_decode_customers(item.value))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return 0  # as for the senders, a record that can't be read has no customers

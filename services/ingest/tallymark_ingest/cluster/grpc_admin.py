@@ -7,7 +7,6 @@ gRPC health service, at the address in the setting `grpc`.
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from grpclib.const import Status
 from grpclib.exceptions import GRPCError
@@ -40,8 +39,6 @@ from tallymark_runtime.generated.tallymark.cluster.v1 import (
     StatusResponse,
     Store,
 )
-
-T = TypeVar("T")
 
 
 class ClusterService(ClusterBase):
@@ -79,7 +76,7 @@ class ClusterService(ClusterBase):
         return _status(await _mapped(self._admin.end_restore(messages.ClusterEndRestore())))
 
 
-async def _mapped(call: Awaitable[T]) -> T:
+async def _mapped[T](call: Awaitable[T]) -> T:
     """Return a call's result, and raise its errors as gRPC's."""
     try:
         return await call

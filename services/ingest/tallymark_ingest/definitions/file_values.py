@@ -56,7 +56,7 @@ async def check_decimals(client: AsyncClient, schema: MetricSchema) -> None:
                         f"{in_units(int(event.value), schema.decimals or 0):f}. Create another metric with "
                         "these decimals, and load the files there"
                     )
-    except (NotAllowedError, NotFoundError):
+    except NotAllowedError, NotFoundError:
         return  # the key may not read usage
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -81,7 +81,6 @@ from tallymark_runtime.coordinator.port import (
 )
 from tallymark_runtime.system.clock import Clock
 
-C = TypeVar("C", LoadCreate, LoadApply, LoadRevert, LoadDiscard)
 _ATTEMPTS_MAX: Final = 8  # attempts at a change with which other changes interfere
 _TOGETHER: Final = 50  # parts that one transaction changes
 _VOIDS: Final = ""  # the name of the load that has voided events
@@ -127,7 +126,9 @@ class LoadAdmin:
             await self._follow(one)
         return LoadsResult(opened, [one for one in derived if one not in codes])
 
-    async def _change(self, call: C, attempt: Callable[[C], Awaitable[LoadInfo | None]]) -> LoadsResult:
+    async def _change[C: (LoadCreate, LoadApply, LoadRevert, LoadDiscard)](
+        self, call: C, attempt: Callable[[C], Awaitable[LoadInfo | None]]
+    ) -> LoadsResult:
         _check_has_loads(call.metric_code)
         check_load_name(call.name)
         return LoadsResult([await _repeat(call.metric_code, partial(attempt, call))])

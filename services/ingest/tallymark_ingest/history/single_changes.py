@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -28,8 +28,6 @@ from tallymark_protocol.rules.corrections import check_reason
 from tallymark_runtime.server.audited_changes import Actor
 from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
-
-T = TypeVar("T")
 
 _ATTEMPTS_MAX: Final = 4  # at an event whose metrics can't take copies yet
 
@@ -111,7 +109,7 @@ class SingleChanges:
         entry = entry_for(call, actor, self._clock.now_ns())
         return StoreVoid(asked.partition, call, list(await self._loads.derived_metrics(code)), entry)
 
-    async def _ask(self, question: StoreVoid | StoreLevel, kind: type[T]) -> T:
+    async def _ask[T](self, question: StoreVoid | StoreLevel, kind: type[T]) -> T:
         try:
             return await self._leaders.ask(question.partition, question, kind)
         except InvalidRequestError as error:

@@ -11,7 +11,7 @@ import datetime as dt
 import functools
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -61,7 +61,6 @@ if TYPE_CHECKING:
     _Table = Callable[[str, str, dt.datetime], Listing | None]
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 _LISTINGS_MAX: Final = 4_096  # price listings that a process caches
 _USUAL_FIELDS: Final = 250  # an outline with more fields is read in a thread; each takes up to 25 µs
@@ -165,7 +164,7 @@ class ModelCalls:
         usage_of({}, call.properties)
         try:
             terms = msgspec.json.decode(call.terms, type=Terms)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise InvalidRequestError(
                 "terms must be the text that the call's reservation has returned"
             ) from None
@@ -194,14 +193,14 @@ class ModelCalls:
             await self._store_unrated(client, call, priced.unrated)
         return ModelCallSettled()
 
-    async def _read(self, outline: Outline, read: Callable[[], T]) -> T:
+    async def _read[T](self, outline: Outline, read: Callable[[], T]) -> T:
         """Return the result of `read`. Large outlines are read in a thread, one at a time."""
         if len(outline.fields) <= _USUAL_FIELDS and len(outline.counts) <= _USUAL_COUNTS:
             return read()
         async with self._reading_large:
             return await asyncio.to_thread(read)
 
-    async def _priced(
+    async def _priced[T](
         self,
         call: ModelQuoteGet | ModelCallReserve | ModelCallSettle,
         host: str,
@@ -229,7 +228,7 @@ class ModelCalls:
             await known.read()
         try:
             return attempt()
-        except (InvalidRequestError, NotFoundError):
+        except InvalidRequestError, NotFoundError:
             if not tries_again:
                 raise
         # The price table is needed to recognize a model's snapshots, and for the advice in errors.

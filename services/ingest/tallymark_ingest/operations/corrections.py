@@ -190,7 +190,7 @@ async def _undo(run: Run, terms: CorrectionTerms) -> str:
             check_same(known.terms, terms)
             await _in_partitions(run, CorrectionRevert, known.terms)
             return f". The correction {terms.name!r} is reverted: correct again under another name"
-    except (AlreadyExistsError, NotFoundError):
+    except AlreadyExistsError, NotFoundError:
         return ""  # the name is another correction's, or the metric is gone
     except TallymarkError as error:
         if is_transient(error):

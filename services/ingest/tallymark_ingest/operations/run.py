@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -14,8 +14,6 @@ from tallymark_protocol.values.partitions import Partitioning
 from tallymark_protocol.wire.codec import decode, encode
 from tallymark_runtime.catalogs.operations import OperationRecord, owner_key, put_record
 from tallymark_runtime.coordinator import Compare, Coordinator, Get, KeyValue, Operation, Target, unchanged
-
-S = TypeVar("S")
 
 STEP_S: Final = 5.0  # for a call, retries included; after that the operation says what it waits for
 # Errors that don't let the same request be repeated at once, and still end by themselves or by an operator's
@@ -78,11 +76,11 @@ class Run:
 
     # ------------------------------------------------------------ for steps
 
-    def saved(self, kind: type[S]) -> S | None:
+    def saved[S](self, kind: type[S]) -> S | None:
         """Return the state that an earlier attempt has saved, if any."""
         return decode(kind, self.record.state) if self.record.state else None
 
-    async def save(self, state: S) -> S:
+    async def save[S](self, state: S) -> S:
         """Store a state for later attempts, and return it. Raises as `write`."""
         record = self.record
         self.note(state)

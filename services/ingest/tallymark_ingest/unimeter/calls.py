@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -56,7 +56,6 @@ LINES_MAX: Final = 60  # of the log in a minute
 
 _INGEST: Final = frozenset({Kind.INGEST_ASYNC, Kind.INGEST_SYNC})
 
-T = TypeVar("T")
 Answer = tuple[Status, bytes]
 Sending = list[asyncio.Task[Sent]] | Exception | None
 """A request's events that are being sent, or why they aren't; None for large or other requests."""
@@ -151,7 +150,7 @@ class UnimeterCalls:
         self._requests -= 1
         self._bytes -= size
 
-    def run(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run work on a request in a task, which `close` ends."""
         task = self._loop.create_task(work)
         self._tasks.add(task)
@@ -261,7 +260,7 @@ class UnimeterCalls:
                 if new != old:
                     await metrics.update(new)
                 break
-            except (InvalidRequestError, NotFoundError):
+            except InvalidRequestError, NotFoundError:
                 if attempt == PUT_TRIES:  # before, another client may have changed the metric meanwhile
                     raise
         else:

@@ -21,7 +21,7 @@ def readable_backups(target: Target) -> Iterator[Backup]:
     for number in reversed(layout.numbers(target)):
         try:
             yield layout.load_manifest(target, number)
-        except (RemoteProtocolError, LaterFormatError, OSError):
+        except RemoteProtocolError, LaterFormatError, OSError:
             continue
 
 

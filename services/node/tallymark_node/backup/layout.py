@@ -21,7 +21,7 @@ import contextlib
 import errno
 import re
 from collections.abc import Iterable, Iterator
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import google_crc32c
 import msgspec
@@ -34,8 +34,6 @@ from tallymark_runtime.data_format import LaterFormatError, check_format
 from tallymark_runtime.object_stores.targets import Target
 from tallymark_store.checkpoints.checkpoint import STATE
 from tallymark_store.fold.files.alert_files import AlertFile, head_crc
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 FORMAT_VERSION: Final = 1
 # The format version of a backup with encrypted secrets. Earlier releases must refuse such a backup, because
@@ -252,7 +250,7 @@ def _checked_json(data: bytes) -> bytes | None:
     return body + b"}" if data[-_CHECK_BYTES:] == (_CHECK % google_crc32c.value(body)).encode() else None
 
 
-def load_checked(target: Target, name: str, kind: type[T]) -> T | None:
+def load_checked[T: msgspec.Struct](target: Target, name: str, kind: type[T]) -> T | None:
     """Return a record of `encode_checked`, or None if it is missing or damaged. Raises OSError."""
     try:
         text = _checked_json(b"".join(read_pieces(target, name)))
@@ -353,7 +351,7 @@ def load_newest(target: Target, known: list[int]) -> Backup:
         for number in reversed(known[:-1]):
             try:
                 load_manifest(target, number)
-            except (RemoteProtocolError, LaterFormatError):
+            except RemoteProtocolError, LaterFormatError:
                 continue
             raise RemoteProtocolError(
                 f"{error.message}. The newest backup with an intact manifest is {number}: select it with "

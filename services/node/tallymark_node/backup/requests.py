@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark_node.backup import layout
 from tallymark_runtime.object_stores.targets import Target
 from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store.engine.ports import Offload
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 REQUESTS_MAX: Final = 8  # at a time, so that a server has threads left for its increments
 
 
-async def for_each(
+async def for_each[T, R](
     work: Callable[[T], Awaitable[R]], items: Iterable[T], width: int = REQUESTS_MAX
 ) -> list[R]:
     """Work on up to `width` items at a time, and return the results in order. An error ends all work."""

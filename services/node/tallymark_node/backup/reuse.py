@@ -86,7 +86,7 @@ class ReuseCheck:
         self.read.add(name)
         try:
             await requests.verify_object(self._target, name, size, crc32c, self._offload)
-        except (RemoteProtocolError, OSError):
+        except RemoteProtocolError, OSError:
             self.damaged.add(name)
             return False
         self._intact.add(name)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -38,9 +38,6 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.packed_records import append_packed
 from tallymark_store.wal import Wal
-
-T = TypeVar("T")
-Item = TypeVar("Item")
 
 DOWNLOADS_MAX: Final = by_memory(8, 24)  # each takes up to 16 MiB of memory
 
@@ -245,7 +242,7 @@ def _begin_log(wal: Wal, number: int, start: int, *, epoch: int, append_ns: int)
     wal.reset(number, start, epoch=epoch, append_ns=append_ns)
 
 
-def _map_ahead(call: Callable[[Item], T], items: Sequence[Item], width: int) -> Generator[T, None, None]:
+def _map_ahead[Item, T](call: Callable[[Item], T], items: Sequence[Item], width: int) -> Generator[T]:
     """Like `map`, with up to `width` calls at a time in threads. Closing waits for those calls."""
     if width == 1:
         yield from map(call, items)

@@ -19,7 +19,7 @@ import hashlib
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import google_crc32c
 import msgspec
@@ -56,8 +56,6 @@ from tallymark_store.checkpoints.checkpoint import Manifest, files_of
 from tallymark_store.engine.ports import Offload
 from tallymark_store.replicas.backups import ARCHIVE_NOT_OPEN
 from tallymark_store.replicas.packed_records import pack_record, unpack_records
-
-T = TypeVar("T")
 
 PART_BYTES: Final = 8 * 1024 * 1024  # log bytes per object; later backups merge smaller objects
 SMALL_PART_BYTES: Final = 64 * 1024  # the next backup always rewrites a last object this small
@@ -309,7 +307,7 @@ class BackupWriter:
         await for_each(read_log, cut.pin_sets, min(self._width, _LARGE_COPIES_MAX))
         return await for_each(read_files, cut.pin_sets, self._width)
 
-    async def _with_retries(self, cut: Cut, pin_set: PinSet, read: Callable[[], Awaitable[T]]) -> T:
+    async def _with_retries[T](self, cut: Cut, pin_set: PinSet, read: Callable[[], Awaitable[T]]) -> T:
         """Read from a pin set, with retries. A retry is safe, because the pinned state doesn't change."""
         for attempt in range(ATTEMPTS):
             cut.check()

@@ -18,7 +18,7 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import click
 
@@ -53,9 +53,6 @@ STATUS_USAGE = 2
 STATUS_UNAVAILABLE = 3
 STATUS_INCOMPLETE = 4
 STATUS_STOPPED = 130
-
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +93,7 @@ class Failure(click.ClickException):
             click.echo(f"error: {text}", err=True, file=file)
 
 
-def stacked(*decorators: Callable[[Any], Any]) -> Callable[[F], F]:
+def stacked[F: Callable[..., Any]](*decorators: Callable[[Any], Any]) -> Callable[[F], F]:
     """Return one decorator that stands for several, in the order in which they would be written."""
 
     def decorate(function: F) -> F:
@@ -107,7 +104,7 @@ def stacked(*decorators: Callable[[Any], Any]) -> Callable[[F], F]:
     return decorate
 
 
-def global_options(*, at_group: bool) -> Callable[[F], F]:
+def global_options[F: Callable[..., Any]](*, at_group: bool) -> Callable[[F], F]:
     """Add the global options. They are allowed on both sides of a command's name."""
     return stacked(
         click.option(
@@ -366,7 +363,7 @@ async def probe(options: Options) -> None:
                 options.timeout if options.url else min(PROBE_SECONDS, options.timeout)
             ):
                 _, writer = await asyncio.open_connection(host, port)
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             continue
         writer.close()
         return
@@ -393,7 +390,7 @@ async def metric(client: AsyncClient, code: str) -> MetricSchema:
     raise NotFoundError(f"no metric has the code {code!r:.80}{hint}", code=ErrorCode.UNKNOWN_METRIC)
 
 
-async def unless_unknown(call: Awaitable[T]) -> T | None:
+async def unless_unknown[T](call: Awaitable[T]) -> T | None:
     """Return the result of a call, or None if the server's release doesn't know the call."""
     from tallymark.answers.feature_usage import is_unknown_call
 
@@ -446,7 +443,7 @@ async def clocks(client: AsyncClient, schemas: Iterable[MetricSchema]) -> dict[s
     return await client.metrics.zones(elsewhere) if elsewhere else {}
 
 
-class Parsed(click.ParamType[T]):
+class Parsed[T](click.ParamType[T]):
     """A value on the command line that a function reads. The function raises InvalidRequestError."""
 
     def __init__(self, name: str, read: Callable[[str], T]) -> None:

@@ -7,7 +7,7 @@ to pass it through `instant` or `period.period_of_options`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -22,7 +22,6 @@ from tallymark_protocol.periods.zones import UTC, ZoneTable, transitions
 if TYPE_CHECKING:
     from tallymark import AsyncClient
 
-T = TypeVar("T")
 
 WHEN: Final = Parsed("when", parse.when)
 WHEN_IN_UTC: Final = Parsed("when", parse.instant_ns)  # only for the released options that say so
@@ -74,7 +73,7 @@ class Dates:
         self._metric = metric
         self._zone: ZoneTable | None = None
 
-    async def instant(self, time: T | Zoneless) -> T | int:
+    async def instant[T](self, time: T | Zoneless) -> T | int:
         """Return the instant that a date without a zone means. Any other value stays as it is."""
         if not isinstance(time, Zoneless):
             return time

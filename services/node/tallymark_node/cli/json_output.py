@@ -14,7 +14,7 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from decimal import Decimal
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -40,7 +40,7 @@ from tallymark_node.output import exact, plain, total, total_decimals
 from tallymark_protocol.arithmetic.aggregations import Aggregation
 from tallymark_protocol.messages import ClusterInfo
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 
 def of(result: object) -> object:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark_node.backup.cuts import PinSet
 from tallymark_protocol.errors import ErrorCode, NotFoundError, UnavailableError
@@ -14,8 +14,6 @@ from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.cluster.records import Leader, decode_value, leader_key
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.network.peer import PeerClient
-
-T = TypeVar("T")
 
 RETRY_FOR_S: Final = 120.0  # how long a failing step is retried
 _ATTEMPTS_MIN: Final = 3  # even if they take longer than that
@@ -66,7 +64,7 @@ class OldCluster:
         if coordinator is not None:
             await coordinator.close()
 
-    async def with_retries(self, step: Callable[[], Awaitable[T]], retry_for_s: float = RETRY_FOR_S) -> T:
+    async def with_retries[T](self, step: Callable[[], Awaitable[T]], retry_for_s: float = RETRY_FOR_S) -> T:
         """Run a step, and reconnect and retry while the cluster is unavailable or a lease has expired.
 
         Raises:

@@ -20,7 +20,7 @@ import shutil
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -56,8 +56,6 @@ from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store.replication.ports import Member
 from tallymark_store.split.successors import Successors
 from tallymark_store.wal import Wal
-
-T = TypeVar("T")
 
 MARKER: Final = "MOVED"
 COPIES_MAX: Final = 2  # partitions copied at once: each briefly has all its cells in memory
@@ -404,7 +402,7 @@ class Mover:
 def _marker_in(folder: Path) -> MoveMarker | None:
     try:
         return msgspec.json.decode((folder / MARKER).read_bytes(), type=MoveMarker)
-    except (FileNotFoundError, NotADirectoryError, msgspec.DecodeError):
+    except FileNotFoundError, NotADirectoryError, msgspec.DecodeError:
         return None
 
 
@@ -429,7 +427,7 @@ async def _check_nodes(coordinator: Coordinator) -> None:
         raise ServerError(error.message) from None
 
 
-async def _gather(steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+async def _gather[T](steps: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run steps concurrently. If one fails, cancel the others and wait for them before raising its error."""
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:

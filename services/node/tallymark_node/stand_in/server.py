@@ -93,7 +93,7 @@ class StandIn:
         try:
             async with self._session.post(self.webhook_url, data=body, headers=headers) as response:
                 return response.status
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return 0
 
     async def deliver_all(self) -> list[tuple[str, int]]:

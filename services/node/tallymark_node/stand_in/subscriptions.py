@@ -379,7 +379,7 @@ class Subscriptions:
         if subscription["status"] not in _RENEWING:
             return subscription["cancel_at"] if subscription["status"] == "paused" else None
         schedule = self._schedule_of(subscription)
-        times = [
+        times: list[Any] = [
             *_period_ends(subscription),
             subscription["cancel_at"],
             (subscription["pause_collection"] or {}).get("resumes_at"),

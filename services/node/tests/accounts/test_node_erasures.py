@@ -110,7 +110,7 @@ def found_in(folder: Path, word: bytes = WORD) -> set[str]:
                 for column in pq.ParquetFile(path).read().columns:
                     for chunk in column.chunks:
                         content += repr(getattr(chunk, "dictionary", chunk).to_pylist()).encode()
-        except (IsADirectoryError, FileNotFoundError):
+        except IsADirectoryError, FileNotFoundError:
             continue
         if word in content:
             found.add(str(path.relative_to(folder)))

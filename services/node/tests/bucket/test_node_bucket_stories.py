@@ -422,7 +422,6 @@ async def test_undoing_a_deletion_brings_back_no_patient_and_no_leaked_key(tmp_p
 
 async def test_a_released_folder_moves_to_a_host_without_volumes_with_its_definitions_file(tmp_path):
     with tarfile.open(RELEASED / "format-13.tar.xz") as stored:
-        stored.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has none
         stored.extractall(tmp_path / "data")
     file = tmp_path / "tallymark.toml"
     text = '[metrics.pages]\naggregation = "sum"\n'

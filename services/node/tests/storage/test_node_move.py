@@ -497,8 +497,8 @@ async def test_a_preview_for_all_accounts_from_before_the_move_holds(tmp_path: P
             "to": JANUARY[1].isoformat(),
         }
         async with aiohttp.ClientSession() as session:
-            for until, status in (({0: of_one.terms.until[1]}, 400), (of_one.terms.until, 200)):
-                async with session.post(url, json=one | {"until": until}) as response:
+            for ends, status in (({0: of_one.terms.until[1]}, 400), (of_one.terms.until, 200)):
+                async with session.post(url, json=one | {"until": ends}) as response:
                     assert response.status == status, await response.text()
         assert (await site.client.corrections.apply(of_one, "one")).events == 1
         totals = [(await site.client.query(account, "seconds", JANUARY)).total for account in accounts]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -27,8 +27,6 @@ from tallymark_query.bills.dependencies import Surroundings
 from tallymark_runtime.server.handlers import Origin, handles
 
 _PAGE_S: Final = 1.0  # after this time a page reads no further; the caller asks again for the rest
-
-Labelled = TypeVar("Labelled", BalanceEntryRow, BalanceSourceRow)
 
 
 class BalanceCalls:
@@ -54,7 +52,7 @@ class BalanceCalls:
         page = await self._around.asking.ask(partition, read, BalancesPage)
         name_of = await self._around.plan_names()
 
-        def named(lines: list[Labelled]) -> list[Labelled]:
+        def named[Labelled: (BalanceEntryRow, BalanceSourceRow)](lines: list[Labelled]) -> list[Labelled]:
             if not call.has_plans or origin.permissions.metrics is not None:
                 return [replace(one, plan="") for one in lines]
             return [replace(one, label=name_of(one.plan)) if one.plan else one for one in lines]

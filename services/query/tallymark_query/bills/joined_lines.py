@@ -176,7 +176,7 @@ class JoinedLines:
 
         pages = [
             page
-            for own in await asyncio.gather(*map(read, by_partition, by_partition.values()))
+            for own in await asyncio.gather(*map(read, by_partition, by_partition.values(), strict=True))
             for page in own
         ]
         return Others(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -32,8 +32,6 @@ from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.differences import total_of
 from tallymark_query.bills.joined_lines import JoinedLines, Others
 from tallymark_runtime.stores.requests import Asking
-
-Line = TypeVar("Line", UsageLine, FeatureLine)
 
 
 class Page(NamedTuple):
@@ -260,7 +258,7 @@ class _Completion:
 def _with_names(bill: BillInfo, names: Mapping[int, str]) -> BillInfo:
     """Return a bill whose lines name the joined accounts. Closed bills are stored without names."""
 
-    def with_named_contributions(line: Line) -> Line:
+    def with_named_contributions[Line: (UsageLine, FeatureLine)](line: Line) -> Line:
         if not line.contributions:
             return line
         contributions = [

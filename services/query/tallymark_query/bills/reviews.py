@@ -14,7 +14,7 @@ import asyncio
 import contextvars
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -52,7 +52,6 @@ from tallymark_runtime.system.tasks import stop_tasks
 
 _log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _ATTEMPTS_MAX: Final = 20  # at one page; each concurrent review may cause a refusal
 _READ_S: Final = 30.0  # for each page of a review that no caller's time bounds
@@ -289,7 +288,7 @@ class _Review:
     async def _change(self, partition: int, call: BillsChange) -> BillsChanged:
         return await self._ask(partition, call, BillsChanged)
 
-    async def _ask(self, partition: int, call: BillsChange | ReviewFlagsGet, kind: type[T]) -> T:
+    async def _ask[T](self, partition: int, call: BillsChange | ReviewFlagsGet, kind: type[T]) -> T:
         with with_deadline(self._seconds):
             return await self._around.asking.ask(partition, StoreBills(partition, call), kind)
 

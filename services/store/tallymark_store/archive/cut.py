@@ -194,7 +194,7 @@ def row_groups(file: pq.ParquetFile) -> Iterator[pa.Table]:
     for number in range(file.num_row_groups):
         try:
             yield file.read_row_group(number, use_threads=False)
-        except (MemoryError, pa.ArrowCapacityError):  # running out of memory isn't damage
+        except MemoryError, pa.ArrowCapacityError:  # running out of memory isn't damage
             raise
         except (pa.ArrowException, OSError) as error:
             raise ArchiveError(f"an archive file cannot be read: {error}") from error

@@ -92,7 +92,9 @@ class DecodedGroup:
 
     def values_at(self, name: str, rows: IntArray) -> npt.NDArray[Any]:
         """Return a column's numeric values at the given rows."""
-        return self.numbers[name].take(rows, mode="clip")  # "clip" lets a single number stand for all rows
+        # "clip" lets a single number stand for all rows.
+        values: npt.NDArray[Any] = self.numbers[name].take(rows, mode="clip")
+        return values
 
     def columns(self, names: Sequence[str], uid: IntArray | None, account: IntArray | None) -> Columns:
         """Return the named columns in the core's format.

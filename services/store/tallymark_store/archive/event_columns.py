@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -39,7 +39,6 @@ ID_KINDS: Final = ("text", "bytes", "uuid", "int")
 # The most bytes of property sets in one table, in the log's encoding. Typical slices stay below it.
 SETS_BYTES: Final = by_memory(2 * MIB, 64 * MIB)
 
-_Word = TypeVar("_Word", bound=np.generic)
 
 _JSON_GROWTH: Final = 6  # a control character becomes \u00xx
 _PROPERTY_GROWTH: Final = 8  # JSON's quotes, colon, comma and braces replace three length bytes
@@ -266,14 +265,14 @@ class Slice:
         ]
 
 
-def _reordered(column: npt.NDArray[_Word], order: npt.NDArray[np.intp]) -> npt.NDArray[_Word]:
+def _reordered[Word: np.generic](column: npt.NDArray[Word], order: npt.NDArray[np.intp]) -> npt.NDArray[Word]:
     """Return a column's rows in the given order.
 
     Most columns are constant, and are returned unchanged.
     """
     if (column == column[0]).all():
         return column
-    taken: npt.NDArray[_Word] = column.take(order)
+    taken: npt.NDArray[Word] = column.take(order)
     return taken
 
 

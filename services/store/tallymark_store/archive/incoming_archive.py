@@ -202,7 +202,7 @@ def read_local_manifest(disk: Disk, partition: int, copy_id: str) -> Manifest | 
     """
     try:
         found = manifests.decode(read_file(disk, manifests.NAME))
-    except (FileMissingError, ArchiveError):
+    except FileMissingError, ArchiveError:
         return None
     return found if (found.partition, found.copy_id) == (partition, copy_id) else None
 

@@ -353,7 +353,7 @@ class PartitionArchive:
     def _is_on_disk(self) -> bool:
         try:
             return manifests.load(self.disk) == self.manifest
-        except (ArchiveError, DiskError):
+        except ArchiveError, DiskError:
             return False
 
     async def publish(self, manifest: Manifest) -> None:

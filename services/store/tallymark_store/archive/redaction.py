@@ -173,7 +173,7 @@ def _needs_rewrite(
                 return True
             if any(_has_unused_entries(chunk) for name in names for chunk in group.column(name).chunks):
                 return True
-    except (MemoryError, pa.ArrowCapacityError):  # running out of memory isn't damage
+    except MemoryError, pa.ArrowCapacityError:  # running out of memory isn't damage
         raise
     except (pa.ArrowException, OSError) as error:
         raise ArchiveError(f"an archive file cannot be read: {error}") from error

@@ -14,9 +14,7 @@ import collections
 import threading
 import weakref
 from collections.abc import Collection
-from typing import Any, Generic, TypeVar
-
-V = TypeVar("V")
+from typing import Any
 
 
 def file_part_key(file: str, number: int) -> str:
@@ -51,7 +49,7 @@ class CacheBudget:
             return self._caches
 
 
-class SharedCache(Generic[V]):
+class SharedCache[V]:
     """One reader's cache, limited by a shared budget. Any thread may use it."""
 
     def __init__(self, budget: CacheBudget) -> None:

@@ -51,7 +51,7 @@ class StoredFile(ImmutableFile):
         """Treat bytes that Arrow can't decode in a `with` block as damage. A lack of memory isn't damage."""
         try:
             yield
-        except (MemoryError, pa.ArrowCapacityError):
+        except MemoryError, pa.ArrowCapacityError:
             raise
         except (pa.ArrowException, OSError, ValueError, KeyError) as error:
             raise self.damage(f"it can't be decoded: {error}") from error

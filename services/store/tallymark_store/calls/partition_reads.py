@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -53,7 +53,6 @@ from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.queries.stepped_reads import SteppedRead, empty_stats
 from tallymark_store.wal.errors import WouldWaitError
 
-Answer = TypeVar("Answer")
 Read = StoreTotals | StoreRealtime | StoreEvents | StoreAlerts
 _DAMAGED_MAX: Final = 3  # damaged archive files that one read may work around
 _LOOP_EVENTS: Final = 20_000  # events in a step on the event loop; a thread's steps are longer
@@ -300,7 +299,7 @@ class PartitionReads:
         found = await self.run(partition, lambda: self.of(partition).plan_totals(own, self.now_ns(partition)))
         return [row for row in found.rows if row.stats.has_usage]
 
-    async def run_on_all_accounts(
+    async def run_on_all_accounts[Answer](
         self, partition: Partition, begin: Callable[[IntArray], AllAccountsRead[Answer]], fold_s: float | None
     ) -> Answer:
         """Run a read of all accounts.
@@ -311,7 +310,7 @@ class PartitionReads:
             read = await self._read_all_cells(partition, begin, run, NO_DAYS)
         return await self.run(partition, lambda: plan_and_read_cells(begin), read)
 
-    async def _read_all_cells(
+    async def _read_all_cells[Answer](
         self,
         partition: Partition,
         begin: Callable[[IntArray], AllAccountsRead[Answer]],
@@ -337,7 +336,7 @@ class PartitionReads:
                 return read
             lacking = sorted_distinct(lacking, more)
 
-    async def run(
+    async def run[Answer](
         self,
         partition: Partition,
         plan: Callable[[], SteppedRead[Answer]],
@@ -356,7 +355,7 @@ class PartitionReads:
             read = plan()  # reads from the log, a newer archive or remote storage
         return await self._run_in_steps(partition, read)
 
-    async def _run_in_steps(self, partition: Partition, read: SteppedRead[Answer]) -> Answer:
+    async def _run_in_steps[Answer](self, partition: Partition, read: SteppedRead[Answer]) -> Answer:
         while not await self._run_step(partition, read):
             await Turns().step()
             self._store.folding.check_not_discarded(partition)

@@ -105,7 +105,7 @@ class ReadCalls:
             if partition.fold.state.spilled.files:
                 check_spilled_cells(partition.fold, call, now_ns, self._store.check_pages)
             answer = self._reads.of(partition).realtime_from_cells(call, now_ns)
-        except (InvalidRequestError, DamagedError, WouldWaitError):
+        except InvalidRequestError, DamagedError, WouldWaitError:
             return None  # `answer` meets the same error, and handles it
         if answer is None:
             return None  # raw events have to be read

@@ -57,7 +57,7 @@ def load_samples(disk: Disk) -> Samples:
             data = file.read(0, _FILE_BYTES_MAX).tobytes()
         if data[:4] == _checksum(data[4:]):
             return msgspec.msgpack.decode(data[4:], type=Samples)
-    except (FileMissingError, msgspec.DecodeError):
+    except FileMissingError, msgspec.DecodeError:
         pass
     return Samples()
 

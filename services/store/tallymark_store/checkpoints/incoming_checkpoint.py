@@ -228,7 +228,7 @@ def finish(disk: Disk, partition: int, offset: int) -> checkpoint.Manifest | Non
             if size_and_checksum(disk, incoming if incoming in names else name) != (size, crc):
                 return None
         publish(disk, found.manifest)
-    except (checkpoint.CheckpointError, msgspec.DecodeError):
+    except checkpoint.CheckpointError, msgspec.DecodeError:
         return None
     return found.manifest
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 import numpy as np
@@ -27,8 +26,6 @@ from tallymark_store.partition.dedup.producer_windows import ENTRY_DTYPE as WIND
 from tallymark_store.partition.outcomes import Outcomes
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.refusals import Refusals
-
-F = TypeVar("F", bound=ImmutableFile)
 
 # These parts make up nearly all of a state file, so they are read directly into the fold's arrays.
 _TABLES = frozenset({"fold.cells", "fold.members", "fold.threshold_rows", "fold.alerts"})
@@ -66,7 +63,7 @@ def restore(
     """
     number, files = partition.partition, ListedFiles(disk, manifest)
 
-    def opened(file: F) -> F:
+    def opened[F: ImmutableFile](file: F) -> F:
         _note_damage(partition, file.open)
         return file
 

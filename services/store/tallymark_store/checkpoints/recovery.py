@@ -165,7 +165,7 @@ def _offsets_to_replay(disk: Disk, wal: Wal, number: int) -> int:
     """Return how many offsets of a partition must be replayed, assuming its checkpoint is usable."""
     try:
         manifest = checkpoint.load_manifest(disk)
-    except (checkpoint.CheckpointError, DiskError):
+    except checkpoint.CheckpointError, DiskError:
         manifest = None
     return wal.log_end(number) - (0 if manifest is None else manifest.offset)
 
@@ -275,7 +275,7 @@ def _load_checkpoint(
             raise checkpoint.CheckpointError(next(iter(partition.damaged_files.values())))
         if not is_ahead:
             _remove_unlisted_files(disk, manifest)
-    except (_StoppedError, MemoryError):
+    except _StoppedError, MemoryError:
         raise
     except Exception as error:
         if isinstance(error, DiskError) and not error.is_bad_sector:

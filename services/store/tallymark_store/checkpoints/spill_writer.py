@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from tallymark_protocol.errors import UnavailableError
 from tallymark_protocol.release import FIRST_MARKED_FORMAT
@@ -27,8 +27,6 @@ from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.pins import Pins
 from tallymark_store.wal import DamagedError
-
-F = TypeVar("F")  # the type of an opened file
 
 
 class SpillWriter:
@@ -148,7 +146,7 @@ class SpillWriter:
         return self._write_pinned_file(partition, alerts_name, write_alerts, *arguments)
 
     @contextlib.asynccontextmanager
-    async def _write_pinned_file(
+    async def _write_pinned_file[F](
         self,
         partition: Partition,
         name_of: Callable[[int, int], str],

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -23,7 +22,6 @@ from tallymark_store.fold.files.cell_files import SpilledFile
 from tallymark_store.immutable_files import ImmutableFile
 
 Ints = npt.NDArray[np.int64]
-F = TypeVar("F", bound=ImmutableFile)
 
 MERGED_FILES = 8  # the number of adjacent files of similar size that triggers a merge
 _UNEVEN_FILES_MIN = 3 * MERGED_FILES  # from so many files on, files of different sizes are merged too
@@ -84,7 +82,7 @@ def write_alerts(
     )
 
 
-def write_and_open(
+def write_and_open[F: ImmutableFile](
     disk: Disk,
     name: str,
     partition: int,
@@ -105,7 +103,7 @@ def write_and_open(
         return kind.written(disk, partition, name)
 
 
-def choose_files_to_merge(
+def choose_files_to_merge[F: ImmutableFile](
     files: Sequence[F], size: Callable[[F], int], *, files_max: int = 2**63, total_max: int = 2**63
 ) -> list[F]:
     """Return adjacent files to merge, or an empty list if too few adjacent files have similar sizes.
@@ -144,7 +142,7 @@ def files_to_compact(files: Sequence[SpilledFile]) -> list[SpilledFile]:
     return list(files[:end])
 
 
-def _longer_runs(files: Sequence[F]) -> list[Sequence[F]]:
+def _longer_runs[F: ImmutableFile](files: Sequence[F]) -> list[Sequence[F]]:
     lengths = range(MERGED_FILES, 2 * MERGED_FILES + 1)
     return [files[first : first + length] for length in lengths for first in range(len(files) - length + 1)]
 

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -47,8 +47,6 @@ from tallymark_store.corrections.rates.run import backdate_rates
 from tallymark_store.corrections.work import CorrectionRun, Tools
 from tallymark_store.fold.billing.correction_steps import Settle
 from tallymark_store.partition.partition import Partition
-
-T = TypeVar("T")
 
 _WAIT_S: Final = 1.0  # how long a call waits for its job before it answers "not done"
 _RESULT_KEPT_S: Final = 60.0  # how long a finished job's result is kept for its caller
@@ -230,7 +228,7 @@ def _with_advice(error: InvalidRequestError) -> InvalidRequestError:
     )
 
 
-def _slice_page(items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]:
+def _slice_page[T](items: Sequence[T], cursor: int, size: int) -> tuple[Sequence[T], int]:
     first = max(cursor, 0)
     return items[first : first + size], first + size if first + size < len(items) else 0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import compress
-from typing import Final, NoReturn, Protocol, TypeVar
+from typing import Final, NoReturn, Protocol
 
 import numpy as np
 
@@ -32,8 +32,6 @@ from tallymark_store.queries.scan.erased_events import without_erased
 from tallymark_store.queries.scan.value_pages import ValueNumbers, Values
 from tallymark_store.queries.stepped_reads import SteppedRead
 
-Answer = TypeVar("Answer")
-
 SEPARATE_SCANS_MAX: Final = 16  # up to this many accounts are scanned separately; more share one scan
 
 
@@ -46,7 +44,7 @@ class StoreReads(Protocol):
     def now_ns(self, partition: Partition) -> int:
         """Return the current time, but no earlier than the log's last append time."""
 
-    def run(
+    def run[Answer](
         self,
         partition: Partition,
         plan: Callable[[], SteppedRead[Answer]],
@@ -151,7 +149,7 @@ class EventReader:
         """Run a normal totals query."""
         return await self.run(lambda: self._reads.of(self.partition).plan_totals(request, now_ns))
 
-    async def run(self, plan: Callable[[], SteppedRead[Answer]]) -> Answer:
+    async def run[Answer](self, plan: Callable[[], SteppedRead[Answer]]) -> Answer:
         """Plan a read, and run it in steps."""
         return await self._reads.run(self.partition, plan)
 

@@ -23,7 +23,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -60,8 +60,6 @@ EAGER_COMMITS = 8  # after a read had to fold, this many commits are folded with
 BACKLOG_HIGH_BYTES = by_memory(16 * MIB, 192 * MIB)
 BACKLOG_LOW_BYTES = BACKLOG_HIGH_BYTES // 2
 _BACKLOG_SMALL_BYTES = 1024 * 1024  # with fewer payload bytes, the undo log can't reach the limits
-
-T = TypeVar("T")
 
 
 class Folding:
@@ -407,7 +405,7 @@ class Folding:
                 raise DamagedError(error.message, partition=partition.partition)
 
     @contextlib.asynccontextmanager
-    async def lock_totals(
+    async def lock_totals[T](
         self, partition: Partition, *, fold_s: float | None = 0.0
     ) -> AsyncIterator[Callable[[Callable[[], T]], Awaitable[T]]]:
         """Lock a partition's totals, and yield `run`: it calls a function in a thread while the fold pauses.
@@ -439,7 +437,7 @@ class Folding:
             async with asyncio.timeout(seconds):
                 await self.wait_applied(partition)
 
-    async def _run_with_fold_paused(self, partition: Partition, function: Callable[[], T]) -> T:
+    async def _run_with_fold_paused[T](self, partition: Partition, function: Callable[[], T]) -> T:
         try:
             found: T = await partition.totals_lock.run(self._totals_offload(function))
         finally:

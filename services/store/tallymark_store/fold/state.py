@@ -157,7 +157,7 @@ class FoldState:
                 needed[2] + limits.THRESHOLD_POSITIONS_MAX * events,
                 needed[3],
             )
-        if any(map(gt, needed, self._capacity)):
+        if any(map(gt, needed, self._capacity, strict=True)):
             # Reserve extra rows, so that most batches skip this branch. Reserving doesn't touch the memory.
             self._capacity = tuple(count + _SPARE_ROWS for count in needed)
             moves = [arena.ensure(count) for arena, count in zip(self._arenas, self._capacity, strict=True)]

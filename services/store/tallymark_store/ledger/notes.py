@@ -7,7 +7,7 @@ note about a month leaves memory when the month is shed (ADR 50).
 from __future__ import annotations
 
 from collections import deque
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -167,21 +167,6 @@ Note = (
     | Rollover
 )
 MonthNote = SealedMonth | SealedMonthWithDebt | LateSettlement  # is shed with its month
-N = TypeVar(
-    "N",
-    FormerTerms,
-    GrantAmountRevised,
-    KeptWindow,
-    SealedMonth,
-    LateSettlement,
-    GrantMoved,
-    UncheckedTakes,
-    ChangeToForward,
-    AmountForwarded,
-    SuspendedAlertState,
-    PaceAlerted,
-    DebtMove,
-)
 
 
 def note_time_ns(note: SealedMonth | LateSettlement) -> int:
@@ -236,7 +221,22 @@ class Notes:
             self.unchecked_accounts.add(note.account)
         self._by_chain.setdefault((note.account, note.feature_index), []).append(note)
 
-    def of(self, account: int, feature_index: int, kind: type[N]) -> list[N]:
+    def of[
+        N: (
+            FormerTerms,
+            GrantAmountRevised,
+            KeptWindow,
+            SealedMonth,
+            LateSettlement,
+            GrantMoved,
+            UncheckedTakes,
+            ChangeToForward,
+            AmountForwarded,
+            SuspendedAlertState,
+            PaceAlerted,
+            DebtMove,
+        )
+    ](self, account: int, feature_index: int, kind: type[N]) -> list[N]:
         """Return an account's notes of one kind about a feature, the oldest first."""
         return [note for note in self._by_chain.get((account, feature_index), ()) if isinstance(note, kind)]
 

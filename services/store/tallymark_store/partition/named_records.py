@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -26,12 +25,10 @@ from tallymark_protocol.values.account_names import NAMED_MIN
 from tallymark_store.partition.account_names import AccountNames
 from tallymark_store.partition.judged_state import JudgedState
 
-R = TypeVar(
-    "R", Row, EventRecord, AlertRecord, MonthRow, SpendInfo, SpendPayer, TotalChange, UnpaidRow, WhatIfRow
-)
 
-
-def records_with_names(names: AccountNames, records: Sequence[R]) -> list[R]:
+def records_with_names[
+    R: (Row, EventRecord, AlertRecord, MonthRow, SpendInfo, SpendPayer, TotalChange, UnpaidRow, WhatIfRow)
+](names: AccountNames, records: Sequence[R]) -> list[R]:
     """Return the records with their accounts' names filled in."""
     if names.is_empty:
         return list(records)

@@ -157,7 +157,8 @@ class OtherForms:
             accounts[chosen], voids_uids[metrics[chosen]], originals[chosen], ends
         )
         for at in chosen[is_voided | (originals[chosen] < ids.floor)].tolist():  # an old void is forgotten
-            uid = int(schemas.uids[self._slots[metrics[at]]])
+            slot = self._slots[metrics.item(at)]
+            uid = int(schemas.uids[slot])
             successor = voided.equal_successor(
                 int(accounts[at]), uid, int(originals[at]), int(fingerprints[at])
             )

@@ -119,7 +119,8 @@ def find_new_usage(
         events, kept = [], []
         for at in np.flatnonzero(is_voided | (originals < ids.floor)).tolist():
             row, original, end = int(rows[at]), int(originals[at]), int(ends[at])
-            account, uid = int(accounts[row]), int(schemas.uids[slots[metrics[row]]])
+            slot = slots[metrics.item(row)]
+            account, uid = int(accounts[row]), int(schemas.uids[slot])
             event_id = id_of_next(partition.judged.rules.origin(partition.partition, original), original)
             if is_voided[at]:
                 is_new = voided.has_no_amendment(account, uid, int(uids[at]), original, end)

@@ -20,12 +20,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark_store.dedicated_threads import wait_despite_cancel
 from tallymark_store.fold import Fold
-
-T = TypeVar("T")
 
 # The most partitions whose totals are read at once. Each read occupies a processor.
 LOCKED_PARTITIONS_MAX: Final = 2
@@ -46,7 +44,7 @@ class TotalsLock:
         async with self._lock:
             yield
 
-    async def run(self, running: Awaitable[T]) -> T:
+    async def run[T](self, running: Awaitable[T]) -> T:
         """Pause the fold until the awaitable `running` has ended, even if the caller is cancelled.
 
         Every caller except the fold itself calls this inside `exclusive`.

@@ -43,7 +43,7 @@ from tallymark_store.queries.row_sums import Sums, cells_to_scan_rows
 from tallymark_store.queries.scan import bucket_plan
 from tallymark_store.queries.scan.raw_totals import TotalsScan, too_many_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
-from tallymark_store.queries.stepped_reads import Answer_co, Scan, SteppedRead
+from tallymark_store.queries.stepped_reads import Scan, SteppedRead
 
 IntArray = npt.NDArray[np.int64]
 
@@ -63,7 +63,7 @@ class _SignedSlot(NamedTuple):
     sign: int = 1
 
 
-class AllAccountsRead(SteppedRead[Answer_co], abc.ABC):
+class AllAccountsRead[Answer](SteppedRead[Answer], abc.ABC):
     """A read that begins with a scan of the cells of all accounts.
 
     Subclasses override `size` and `build_result`. Their bound methods, passed as arguments, would form a

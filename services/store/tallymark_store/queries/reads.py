@@ -25,7 +25,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -93,10 +93,7 @@ ALERTS_SCANNED_MAX: Final = 1 << 20
 FILED_ALERTS_SCANNED_MAX: Final = 1 << 16
 
 
-Answer = TypeVar("Answer")
-
-
-def plan_and_read_cells(begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
+def plan_and_read_cells[Answer](begin: Callable[[IntArray], AllAccountsRead[Answer]]) -> SteppedRead[Answer]:
     """Start a read of all accounts and read its cells, planning it again while days are incomplete.
 
     `begin` plans the read, given the days whose cells are known to be incomplete.
@@ -220,7 +217,7 @@ class Reads:
                 components.append(Component(read, numbers, part.subtracts, part.name))
         return AccountsWithPartsRead(self._fold, request, self._binder.metric(slot), components)
 
-    def begin_time_weighted(
+    def begin_time_weighted[Answer](
         self,
         request: StoreTotals,
         now_ns: int,

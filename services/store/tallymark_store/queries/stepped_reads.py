@@ -8,7 +8,7 @@ they can run on the event loop, interleaved with other work, or in a thread.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 
@@ -25,9 +25,6 @@ from tallymark_store.queries.scan.raw_totals import RUN_EVENTS, IntArray, too_ma
 from tallymark_store.queries.scan.scanned_metric import DimensionTables, GroupKey
 
 STEP_EVENTS: Final = 250_000  # a step over this many events takes far less than 50 ms
-
-
-Answer_co = TypeVar("Answer_co", covariant=True)
 
 
 class StatsAccumulator(msgspec.Struct):
@@ -149,7 +146,7 @@ class RowsScan(Scan, Protocol):
         ...
 
 
-class SteppedRead(Generic[Answer_co]):
+class SteppedRead[Answer]:
     """A query that runs in steps: call `step` until it returns True, then `result`. `run` does both.
 
     The cells are read when the query is created. Its scans then read the raw events, one scan after the
@@ -162,7 +159,7 @@ class SteppedRead(Generic[Answer_co]):
     """
 
     def __init__(
-        self, scans: Sequence[Scan], answer: Callable[[], Answer_co], found: Callable[[], int] = lambda: 0
+        self, scans: Sequence[Scan], answer: Callable[[], Answer], found: Callable[[], int] = lambda: 0
     ) -> None:
         self.scans = scans
         self._answer = answer
@@ -194,13 +191,13 @@ class SteppedRead(Generic[Answer_co]):
                 break
         return self.done
 
-    def run(self) -> Answer_co:
+    def run(self) -> Answer:
         """Do the rest of the work, and return the answer."""
         while not self.step(RUN_EVENTS):
             pass
         return self.result()
 
-    def result(self) -> Answer_co:
+    def result(self) -> Answer:
         """Return the answer; all steps have to be done.
 
         Raises:
@@ -209,7 +206,7 @@ class SteppedRead(Generic[Answer_co]):
         assert self.done, "a result is asked for when it is there"
         return self.build_result()
 
-    def build_result(self) -> Answer_co:
+    def build_result(self) -> Answer:
         """Build the answer from what the scans have read."""
         return self._answer()
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
@@ -34,7 +34,6 @@ from tallymark_store.queries.row_sums import cells_to_scan_rows
 from tallymark_store.queries.scan.scanned_metric import GroupKey
 from tallymark_store.queries.time_weighted_totals import Component, GroupTotals, stats_of_total
 
-Answer = TypeVar("Answer")
 Objects = npt.NDArray[np.object_]
 
 _ROWS_AT_ONCE: Final = 8_192  # numpy holds the GIL while it works on arrays of Python integers
@@ -202,7 +201,7 @@ class AllLevelChanges:
         return totals
 
 
-class TimeWeightedAccountsRead(AllAccountsRead[Answer]):
+class TimeWeightedAccountsRead[Answer](AllAccountsRead[Answer]):
     """A query over all accounts: call `read_cells`, then `step` until it returns True, then `result`.
 
     Args:

@@ -257,7 +257,7 @@ class TimeWeightedTotals:
                 raise damage from None
         except DamagedError:
             raise
-        except (_IncompleteLevelsError, InvalidRequestError, UnavailableError):
+        except _IncompleteLevelsError, InvalidRequestError, UnavailableError:
             # Reading backward may need deleted raw events of a later month, which a forward read doesn't
             # need.
             return self._plan(request, account, now_ns, uses_levels=False)

@@ -39,7 +39,7 @@ def intact_files(disk: Disk, old: Manifest, log_start: int, log_end: int) -> lis
             file = known.get(name) or _entry(disk, old.partition, name, start, end, rewritten)
             for _ in row_groups(StoredFile(disk, old.partition, file).verified()):
                 pass  # each read verifies its blocks
-        except (ArchiveError, FileDamagedError, pa.ArrowInvalid, OSError):
+        except ArchiveError, FileDamagedError, pa.ArrowInvalid, OSError:
             continue
         except DiskError as error:
             if not error.is_bad_sector:

@@ -115,7 +115,7 @@ class EventSources:
         with contextlib.ExitStack() as stack:
             try:
                 wal = stack.enter_context(earlier_log(log, index, self._scratch))
-            except (OSError, RemoteProtocolError):
+            except OSError, RemoteProtocolError:
                 return []  # this backup is damaged, too
             return [] if wal is None else self._copy_from_log(wal, names, wanted, writer)
 

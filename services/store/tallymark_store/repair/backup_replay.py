@@ -54,7 +54,7 @@ def replay_backup(
         folder = scratch.at(str(number))
         try:
             manifest = _continued_checkpoint(backup, index, folder, dedup_window_ns)
-        except (OSError, RemoteProtocolError, DamagedError, checkpoint.CheckpointError):
+        except OSError, RemoteProtocolError, DamagedError, checkpoint.CheckpointError:
             manifest = None  # this backup is damaged, too
         if manifest is not None:
             for name in replaced:

@@ -70,7 +70,7 @@ def repair_store(disk: Disk, inputs: RepairInputs, prefix: str = "") -> list[Res
         replicas.close()
         config = WalConfig(segment_bytes=1 << 20)
         wal, found = open_wal(OverlayDisk(disk.at("wal")), new_log_id=bytes(16), config=config, start=start)
-    except (ReplicasFileError, LogVersionError, MixedLogError):
+    except ReplicasFileError, LogVersionError, MixedLogError:
         return results  # no server starts on this folder, as the verification says
     with contextlib.closing(wal):
         for number, state in sorted(replicas.states.items()):
@@ -138,7 +138,7 @@ def _repair_wal_start(store: Disk) -> tuple[WalStart | None, list[str]]:
     folder = store.at("checkpoints")
     try:
         start = wal_start.load_wal_start(folder, OverlayDisk(store.at("wal")))
-    except (checkpoint.CheckpointError, LogVersionError):
+    except checkpoint.CheckpointError, LogVersionError:
         return None, []
     if start is None or not (damaged := wal_start.damaged_copies(folder, start)):
         return start, []

@@ -254,7 +254,6 @@ class PinSets:
             FileDamagedError: the file is damaged.
             UnavailableError: as in `check`, or the file is in remote storage, which doesn't respond.
         """
-        data: bytes
         if file.content is not None:
             return file.content[position : position + length]
         if file.name in pin_set.unchecked:
@@ -262,15 +261,15 @@ class PinSets:
             pin_set.unchecked.discard(file.name)
         if file.archived is None:
             disk = self._manifests.folder(pin_set.number)
-            data = await self._offload(read_piece, disk, file.name, position, length)
+            data: bytes = await self._offload(read_piece, disk, file.name, position, length)
             return data
         assert self._archiving.archiver is not None, "only an archive's files are listed as such"
         disk = self._archiving.archiver.archives.folder(pin_set.number)
         for _ in range(2):  # the file may be renamed between the look-up and the read
             with contextlib.suppress(FileMissingError):
                 async with self._archiving.archiver.files.local_copy(pin_set.number, file.archived) as name:
-                    data = await self._offload(read_piece, disk, name, position, length)
-                    return data
+                    archived: bytes = await self._offload(read_piece, disk, name, position, length)
+                    return archived
         raise FileMissingError("open", file.name, errno.ENOENT)
 
     # ------------------------------------------------------------ unpinning

@@ -176,7 +176,7 @@ class PartitionCheck:
         except (checkpoint.CheckpointError, RemoteProtocolError, FileDamagedError) as error:
             report.add_finding(str(error), file=self._checkpoints, partition=number)
             return None
-        except (DiskError, MemoryError):
+        except DiskError, MemoryError:
             raise
         except Exception as error:  # damaged bytes can cause any exception
             report.add_finding(

@@ -319,7 +319,8 @@ def without_deleted_periods(totals: npt.NDArray[Any], fold: Fold) -> npt.NDArray
         fold.schemas.period_of(slot, periods_ns)[0]
         for slot, (_, periods_ns) in cutoffs_of(fold.rules.horizons, fold.schemas).items()
     ]
-    kept: npt.NDArray[Any] = totals[totals["start"] >= np.array(floors, np.int64)[totals["slot"]]]
+    row_floors = np.array(floors, np.int64)[totals["slot"]]
+    kept: npt.NDArray[Any] = totals[totals["start"] >= row_floors]
     return kept
 
 

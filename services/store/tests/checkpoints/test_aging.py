@@ -55,7 +55,9 @@ SCHEMAS = [
 
 def start_of(month: int) -> int:
     """Return the first instant of a month. Month 0 is January 2027."""
-    return int((np.datetime64("2027-01") + month).astype("datetime64[ns]").astype(np.int64))
+    return int(
+        (np.datetime64("2027-01") + np.timedelta64(month, "M")).astype("datetime64[ns]").astype(np.int64)
+    )
 
 
 class Years(SpilledDriver):

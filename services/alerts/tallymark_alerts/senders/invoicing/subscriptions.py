@@ -7,7 +7,7 @@ and not to its items, and invoices and invoice items name their subscription and
 
 from __future__ import annotations
 
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from urllib.parse import urlencode
 
 import msgspec
@@ -24,8 +24,6 @@ _INVOICE_TYPES: Final = tuple(
 )
 _INVOICE_ITEM_TYPE: Final = "invoiceitem.created"
 _PAGE: Final = 100  # entries of a page, which Stripe allows at most
-
-T = TypeVar("T")
 
 
 class Item(NamedTuple):
@@ -108,7 +106,7 @@ class _Item(msgspec.Struct):
     current_period_end: int = 0
 
 
-class _Page(msgspec.Struct, Generic[T]):
+class _Page[T](msgspec.Struct):
     data: list[T]
     has_more: bool = False
 
@@ -335,7 +333,7 @@ def _query(asked: dict[str, object], after: str) -> str:
     return urlencode({**asked, "limit": _PAGE, **({"starting_after": after} if after else {})})
 
 
-def _decode(body: bytes | msgspec.Raw, kind: type[T]) -> T:
+def _decode[T](body: bytes | msgspec.Raw, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -89,5 +89,5 @@ def answer(status: int, body: bytes) -> Answer:
 def _error_in(body: bytes) -> _Error:
     try:
         return msgspec.json.decode(body, type=_Body).error
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return _Error()

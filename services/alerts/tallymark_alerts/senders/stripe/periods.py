@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from tallymark_alerts.senders.invoicing import subscriptions
 from tallymark_alerts.senders.invoicing.billed_periods import GRACE_NS_MAX, BilledPeriod, History
@@ -26,8 +26,6 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 _PAGES_MAX: Final = 5_000  # of a list
 _PAUSES_MAX: Final = 5_000  # the most pauses that a sender's state keeps
 _REMEMBERED_NS: Final = (SENDER_AGE_DAYS_MAX + 6) * DAY_NS  # longer than any usage is reported
-
-T = TypeVar("T")
 
 
 class StripePeriods:
@@ -144,7 +142,7 @@ class StripePeriods:
         self.problem, self.has_events, self._events_ns = "", True, now_ns
         return found[::-1]
 
-    async def _list(
+    async def _list[T](
         self, path: Callable[[str], str], read: Callable[[bytes], tuple[list[T], str]]
     ) -> list[T]:
         found: list[T] = []

@@ -221,7 +221,7 @@ class Rejections:
         """Return whether a meter is the sender's, or may be."""
         try:
             return any(one.id == meter_id for one in await self._own_meters())
-        except (UntoldError, RemoteProtocolError):
+        except UntoldError, RemoteProtocolError:
             return True
 
     async def _own_meters(self) -> list[Meter]:

@@ -7,7 +7,7 @@ only for the plans, features and metrics that the response names anyway.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Sequence
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 
@@ -37,8 +37,6 @@ from tallymark_protocol.periods.boundaries import month_of
 from tallymark_protocol.periods.instants import SECOND_NS, instant_of_argument, rfc3339
 from tallymark_protocol.periods.zones import transitions
 from tallymark_protocol.permissions import Right, covers_feature, hide_others
-
-T = TypeVar("T")
 
 _DAY_NS: Final = 86_400 * SECOND_NS
 _BILL: Final = "the bill"  # its key in `unanswered`, which no code can be
@@ -176,7 +174,7 @@ class _ViewReader:
             unanswered=self._unanswered,
         )
 
-    async def _unless_refused(self, reading: Awaitable[T], code: str = "") -> T | None:
+    async def _unless_refused[T](self, reading: Awaitable[T], code: str = "") -> T | None:
         """Return a part of the view; None if it is refused, such as by retention.
 
         With a code, note the reason.

@@ -113,7 +113,8 @@ ROUTES = Routes()
 
 
 def _reserving_call(wanted: NewModelCall, covered: list[str] | None) -> ModelCallReserve:
-    fields = msgspec.structs.asdict(wanted) | {"account": values.account(wanted.account)}
+    fields = msgspec.structs.asdict(wanted)
+    fields["account"] = values.account(wanted.account)
     return ModelCallReserve(**fields, covered=covered)
 
 
@@ -187,7 +188,8 @@ async def settle_model_call(context: ApiContext, call: Call) -> Answer:
 
     Stores the response's usage and ends the reservation. A retry stores nothing more.
     """
-    fields = msgspec.structs.asdict(call.document) | {"account": values.account(call.document.account)}
+    fields = msgspec.structs.asdict(call.document)
+    fields["account"] = values.account(call.document.account)
     time = fields.pop("time")
     is_now = time is None or (context.has_test_clock and values.is_own_time(time))
     asked = ModelCallSettle(**fields, ended_ns=None if is_now else to_ns(time), covered=_covered(call))

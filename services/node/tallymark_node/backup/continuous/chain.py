@@ -8,7 +8,7 @@ import errno
 import re
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from tallymark_node.backup import layout
 from tallymark_node.backup.continuous import increments
@@ -18,8 +18,6 @@ from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.object_stores.targets import MARKER, MARKER_TEXT, ConditionalTarget
 from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store.engine.ports import Offload
-
-T = TypeVar("T")
 
 TIMEOUT_S: Final = 30.0  # above the time for which the bucket's client retries, so that its error is seen
 _TIMEOUT_S_MAX: Final = 300.0
@@ -33,7 +31,7 @@ class Chain:
         self.offload = offload
         self._timeout_s = TIMEOUT_S
 
-    async def request(self, call: Callable[..., T], *args: object) -> T:
+    async def request[T](self, call: Callable[..., T], *args: object) -> T:
         """Make one request of the bucket. After a timeout, the request may still take effect."""
         timeout_s = self._timeout_s
         try:
@@ -115,7 +113,7 @@ class Chain:
 
 
 @contextlib.asynccontextmanager
-async def in_order(calls: Iterable[Coroutine[Any, Any, T]], width: int) -> AsyncIterator[AsyncIterator[T]]:
+async def in_order[T](calls: Iterable[Coroutine[Any, Any, T]], width: int) -> AsyncIterator[AsyncIterator[T]]:
     """Run up to `width` calls at a time, and iterate over their results in the calls' order."""
     running: deque[asyncio.Task[T]] = deque()
 

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from tallymark_node.backup import layout
 from tallymark_node.backup.continuous.chain import Chain, in_order
@@ -23,8 +23,6 @@ from tallymark_store.dedicated_threads import DedicatedThreads
 from tallymark_store.repair.context import BackedUpFile, BackedUpLog, BackedUpPartition
 from tallymark_store.replicas.packed_records import unpack_records
 from tallymark_store.wal import RecordMeta
-
-T = TypeVar("T")
 
 
 class RepairSource:
@@ -101,7 +99,7 @@ class RepairSource:
                             yield _finished(chain.read_part(increment, part))
 
 
-def _finished(reading: Coroutine[Any, Any, T]) -> T:
+def _finished[T](reading: Coroutine[Any, Any, T]) -> T:
     """Run a read of the chain on a loop of its own, because the caller's thread may have a running loop."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, reading).result()

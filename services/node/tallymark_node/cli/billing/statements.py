@@ -97,7 +97,7 @@ async def _of_plans(
     """
     try:
         return await client.adjustments.list(PLANS_CODE, account=account, settled=settled)
-    except (NotAllowedError, NotFoundError):
+    except NotAllowedError, NotFoundError:
         if is_named:
             raise
         return []

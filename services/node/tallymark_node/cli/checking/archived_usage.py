@@ -96,7 +96,7 @@ def _taken_out(listed: Path) -> set[tuple[int, int]]:
         with listed.open("rb") as lines:
             events = (json.loads(line) for line in lines if line.strip())
             return {(event["partition"], event["offset"]) for event in events if event.get("correction")}
-    except (ValueError, RecursionError, KeyError, AttributeError, TypeError):
+    except ValueError, RecursionError, KeyError, AttributeError, TypeError:
         raise InvalidRequestError(f"{listed} is not the output of `tallymark events --json`") from None
 
 

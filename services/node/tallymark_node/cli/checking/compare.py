@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from decimal import Decimal, InvalidOperation
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
@@ -64,7 +64,7 @@ class _Window(NamedTuple):
 
 
 # The totals of some windows, by account.
-_Totals: TypeAlias = dict[_Window, dict[str, Decimal]]
+type _Totals = dict[_Window, dict[str, Decimal]]
 
 
 class _Difference(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -29,7 +29,6 @@ from tallymark_protocol.definitions.display_names import caps_named_as
 from tallymark_protocol.definitions.plans import is_same_definition
 
 Action = Literal["create", "update", "delete", "keep"]
-T = TypeVar("T")
 _DEFAULT: Final = "the default"  # what a default plan holds; no Stripe price has a space
 
 _RATES_IN_LINE: Final = 4  # of a feature, in its differences
@@ -77,7 +76,7 @@ class _Comparison:
     def __init__(self, wanted: Definitions, present: Present, usage: Usage, reasons: Reasons) -> None:
         self._wanted, self._present, self._usage = wanted, present, usage
 
-        def kept(section: Section, known: Mapping[str, T]) -> dict[str, T]:
+        def kept[T](section: Section, known: Mapping[str, T]) -> dict[str, T]:
             return {code: one for code, one in known.items() if reasons.get((section, code))}
 
         plans = kept("plans", present.plans)
@@ -157,7 +156,7 @@ def _held_by(plan: Plan) -> set[str]:
     return {*plan.stripe_prices, *[_DEFAULT] * plan.default}
 
 
-def _holders_first(
+def _holders_first[T](
     section: Section,
     changed: Mapping[str, T],
     present: Mapping[str, T],
@@ -229,11 +228,10 @@ def _differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> list[st
 
 
 def _entry_differences(section: Section, old: object, new: object) -> list[str]:
-    before, after = (
-        {} if one is None else tables_of(Definitions(), **{section: {"": one}})[section][""]
-        for one in (old, new)
-    )
-    return _differences(before, after)
+    def table(entry: object) -> Any:
+        return {} if entry is None else tables_of(Definitions(), **{section: {"": entry}})[section][""]
+
+    return _differences(table(old), table(new))
 
 
 def _accounts(entry: SenderEntry | WebhookEntry) -> set[str]:

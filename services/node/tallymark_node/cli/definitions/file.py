@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from decimal import Decimal
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import yarl
@@ -41,8 +41,6 @@ from tallymark_protocol.definitions.plans import check_plan
 from tallymark_protocol.metric_kinds import is_internal
 from tallymark_protocol.periods.zones import transitions
 from tallymark_protocol.rules.model_rates import check_markup
-
-T = TypeVar("T")
 
 FILE_BYTES_MAX: Final = 4 << 20
 SCHEMA_NAME: Final = "tallymark.schema.json"
@@ -120,7 +118,7 @@ def at(*path: str | int) -> Iterator[None]:
         raise EntryError(path, error.message) from None
 
 
-def lookup(known: Mapping[str, T], code: str, noun: str, path: KeyPath) -> T:
+def lookup[T](known: Mapping[str, T], code: str, noun: str, path: KeyPath) -> T:
     """Return the definition that an entry refers to. Raises EntryError."""
     if code not in known:
         longer = [one for one in known if one.startswith(f"{code}.") and path[-1] == code]
@@ -230,7 +228,7 @@ def text_of(present: Present) -> str:
     return SCHEMA_COMMENT + "".join(f"{line}\n" for line in lines)
 
 
-def _labelled(named: Iterable[tuple[str, T]]) -> dict[str, T]:
+def _labelled[T](named: Iterable[tuple[str, T]]) -> dict[str, T]:
     """Return items under distinct labels that can be part of a variable's name."""
     found: dict[str, T] = {}
     for name, item in named:

@@ -72,7 +72,7 @@ def _table_of(source: SourceFile, request: Request) -> CloudTable | None:
 
     try:
         table = open_table(source, request.form)
-    except (InvalidRequestError, UnclearError):
+    except InvalidRequestError, UnclearError:
         return None  # the other way to load it says what is wrong
     return cloud_table(table, request.said.where)
 

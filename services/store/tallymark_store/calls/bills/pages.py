@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -60,8 +60,6 @@ from tallymark_store.ledger.reads.plan_lines import plan_lines
 from tallymark_store.ledger.reads.plan_usage import PlanUsage
 from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
 from tallymark_store.partition.partition import Partition
-
-_Line = TypeVar("_Line", bound=UsageLine | LineSpec)
 
 # In all lines of one account that a call shows. No frame would hold more than the larger number.
 GROUPS_MAX: Final = size_by_memory(100_000, 400_000)
@@ -410,7 +408,7 @@ class BillsPage:
         )
         return msgspec.structs.replace(bill, present=Lines(usage, present)) if is_compared else bill
 
-    def _counted(self, line: _Line) -> _Line:
+    def _counted[Line: UsageLine | LineSpec](self, line: Line) -> Line:
         """Return a line. Raises InvalidRequestError once an account's bills have too many groups to show."""
         if self._read.view is View.SHOWN and isinstance(line, UsageLine) and line.groups:
             self._groups += len(line.groups)

@@ -194,7 +194,9 @@ class Scope:
             )
         ranges["has_total"] &= ~_are_in(ranges["account"], found.stale)
         ranges["start_ns"] = np.maximum(ranges["start_ns"], _applies_ns(found, ranges["account"]))
-        counts = (ranges["start_ns"] < ranges["end_ns"]) & (ranges["payer"] % asked.parts == asked.part)
+        parts = ranges["payer"] % asked.parts
+        counts = ranges["start_ns"] < ranges["end_ns"]
+        counts &= parts == asked.part
         if asked.account_id is not None:
             counts &= ranges["payer"] == np.uint64(asked.account_id)
         ranges = self._on_lines(ranges[counts]) if asked.is_billed else ranges[counts]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import numpy as np
 from msgspec.structs import replace
@@ -48,8 +48,6 @@ from tallymark_store.queries.daily_costs import CostSlot, cost_slots
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.erased_events import without_erased
 from tallymark_store.queries.stepped_reads import SteppedRead
-
-T = TypeVar("T")
 
 _CATCH_UPS: Final = 3  # reads of the records that have arrived meanwhile, before the read that blocks
 
@@ -142,7 +140,7 @@ class _BlockingReads:
     def __init__(self, reads: StoreReads) -> None:
         self.of, self.now_ns = reads.of, reads.now_ns
 
-    async def run(
+    async def run[T](
         self, partition: Partition, plan: Callable[[], SteppedRead[T]], first: SteppedRead[T] | None = None
     ) -> T:
         del partition
@@ -256,7 +254,7 @@ class _Repricing:
                 async for events in self._pages(slot, window._replace(offsets=(capped_from, offsets[1]))):
                     await self._add_capped(events, partial(_counted_usage, usage, values), are_voids=False)
 
-    async def _add_costs(
+    async def _add_costs[T](
         self, costs_of: Callable[[Versions, int, UsageSlot, T], Costs], usage: UsageSlot, events: T
     ) -> None:
         def by_account() -> list[tuple[int, Costs]]:
@@ -311,11 +309,11 @@ class _Repricing:
         async for page in event_pages(self._reads, self._partition, slot, window):
             yield without_erased(self._partition.judged.erased, page)
 
-    async def _compute(self, work: Callable[[], T]) -> T:
+    async def _compute[T](self, work: Callable[[], T]) -> T:
         found: T = work() if self._blocks else await self._tools.offload(work)
         return found
 
-    async def _in_turns(self, items: Sequence[T]) -> AsyncIterator[T]:
+    async def _in_turns[T](self, items: Sequence[T]) -> AsyncIterator[T]:
         """Yield items for work on the ledger, and let other tasks run in between."""
         turns = Turns()
         for item in items:

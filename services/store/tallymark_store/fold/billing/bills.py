@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -32,8 +32,6 @@ from tallymark_store.fold.billing.review_flags import ReviewFlags
 from tallymark_store.fold.billing.stale_levels import StaleLevels
 from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.tables.account_maps import AccountMap
-
-T = TypeVar("T")
 
 
 class PostponedAdjustment(msgspec.Struct, frozen=True, array_like=True):
@@ -173,11 +171,11 @@ class Bills(msgspec.Struct):
         `is_own` selects the accounts, and `ids` are the ids of their adjustments.
         """
 
-        def own(by_account: dict[int, T]) -> dict[int, T]:
+        def own[T](by_account: dict[int, T]) -> dict[int, T]:
             accounts = np.fromiter(by_account, np.uint64, len(by_account))
             return {account: by_account[account] for account in accounts[is_own(accounts)].tolist()}
 
-        def named(by_id: dict[str, T]) -> dict[str, T]:
+        def named[T](by_id: dict[str, T]) -> dict[str, T]:
             return {name: one for name, one in by_id.items() if name in ids}
 
         levels = self.levels

@@ -142,7 +142,7 @@ class MonthFile(ImmutableFile):
         start, end, checksum = self._verified_index()[_START:, block].tolist()
         try:
             found: Block = _decode_block(zlib.decompress(self._read_compressed(start, end, checksum)))
-        except (zlib.error, msgspec.DecodeError):
+        except zlib.error, msgspec.DecodeError:
             raise self.damage("a block can't be decoded", start) from None
         return found
 

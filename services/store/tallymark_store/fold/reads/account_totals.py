@@ -151,7 +151,7 @@ def day_rows(
     overflowed, merged = merged[has_overflowed, Merged.DAY].tolist(), merged[~has_overflowed]
     groups = fold.dimensions.groups(merged[:, Merged.COMBINATION], dimensions)
     return DayRows(
-        list(map(DayRow, groups, stats_of_merged(agg, merged), merged[:, Merged.DAY].tolist())),
+        list(map(DayRow, groups, stats_of_merged(agg, merged), merged[:, Merged.DAY].tolist(), strict=True)),
         overflowed,
     )
 

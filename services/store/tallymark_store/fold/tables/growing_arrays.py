@@ -132,7 +132,7 @@ class Arena:
         length = math.ceil(rows * self.row_bytes / _HUGE_PAGE) * _HUGE_PAGE
         try:
             self._map = system_calls.reserve(length)
-        except (OSError, ValueError, OverflowError):
+        except OSError, ValueError, OverflowError:
             return False
         flat = np.frombuffer(self._map, dtype=self._dtype, count=rows * self._columns)
         self.array = flat if self._columns == 1 else flat.reshape(rows, self._columns)

@@ -67,9 +67,8 @@ def chains_to_shed(ledger: LedgerState, last_month: int) -> list[tuple[int, int]
     # Old usage rows that belong to no month row, such as those of a staged load.
     usages = tables.usages[(lasts >= 0) & (lasts < end_ns - MONTH_NS_MAX)]
     for feature_index in sorted(ledger.versions.recount_starts):
-        accounts = sorted_distinct(
-            *(rows["account"][rows["feature"] == feature_index] for rows in (months, usages))
-        )
+        columns = [rows["account"][rows["feature"] == feature_index] for rows in (months, usages)]
+        accounts = sorted_distinct(*columns)
         found += [(account, feature_index) for account in accounts.tolist()]
     return found
 

@@ -8,10 +8,7 @@ has none, and its computations start at its first item.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from typing import Any, NamedTuple, TypeVar
-
-Item = TypeVar("Item")
-State = TypeVar("State")
+from typing import Any, NamedTuple
 
 
 class Bookmark(NamedTuple):
@@ -21,7 +18,7 @@ class Bookmark(NamedTuple):
     state: Any
 
 
-class Bookmarked(list[Item]):
+class Bookmarked[Item](list[Item]):
     """A list with the bookmarks of its computations. Its items never change, though items may be appended.
 
     Attributes:
@@ -48,7 +45,7 @@ class Bookmarked(list[Item]):
         self.bookmarks[key] = kept[::-1] + later
 
 
-def with_end(items: Sequence[Item], length: int, end: Sequence[Item] = ()) -> Bookmarked[Item]:
+def with_end[Item](items: Sequence[Item], length: int, end: Sequence[Item] = ()) -> Bookmarked[Item]:
     """Return a list of the first `length` items and of `end`, with the bookmarks that still hold."""
     found = Bookmarked(items)
     found[length:] = end
@@ -57,7 +54,7 @@ def with_end(items: Sequence[Item], length: int, end: Sequence[Item] = ()) -> Bo
     return found
 
 
-def resumed(
+def resumed[Item, State](
     items: Sequence[Item],
     key: Hashable,
     first: State,
@@ -94,7 +91,7 @@ def resumed(
     return state
 
 
-def span_of(
+def span_of[Item](
     items: Sequence[Item], key: Hashable, is_wanted: Callable[[Item], object], length: int | None = None
 ) -> range:
     """Return the indexes from the first wanted item to the last; empty, and at 0, if no item is wanted.

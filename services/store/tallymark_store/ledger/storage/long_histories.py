@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -17,8 +17,6 @@ from tallymark_store.ledger.rules.bookmarks import Bookmarked, with_end
 from tallymark_store.ledger.rules.facts import Fact
 from tallymark_store.ledger.rules.phases import Phase
 
-Item = TypeVar("Item")
-
 MEMORY_BYTES_MAX: Final = by_memory(4 * MIB, 16 * MIB)  # of one ledger; the latest history may exceed it
 _ITEM_BYTES: Final = 300  # a decoded phase or fact, or a step in the bookmarks of one feature
 _SHORT_ARRAY_MAX: Final = 15  # MessagePack has a one-byte header for an array of up to so many items
@@ -26,7 +24,7 @@ _SHORT_ARRAY_MAX: Final = 15  # MessagePack has a one-byte header for an array o
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-class EncodedLists(Generic[Item]):
+class EncodedLists[Item]:
     """An account's phases or facts by group of plans, both decoded and encoded.
 
     Attributes:

@@ -122,8 +122,8 @@ def read_int128(words: Any) -> int:
 def read_month(month: Row) -> tuple[int, int, int, int, int, int, int]:
     """Return a row of the table of months as the fields of a `Month`."""
     _, start_ns, end_ns, included, over, hard, incurred_inverted, paid, *_ = month.item()
-    debt = (~incurred_inverted, paid) if incurred_inverted < 0 else (0, 0)
-    return start_ns, end_ns, read_int128(included), read_int128(over), hard, *debt
+    incurred, paid = (~incurred_inverted, paid) if incurred_inverted < 0 else (0, 0)
+    return start_ns, end_ns, read_int128(included), read_int128(over), hard, incurred, paid
 
 
 def write_month_debt(month: Row, *, incurred: int, paid: int) -> None:
@@ -404,7 +404,8 @@ class Tables:
             self._count_before_offset(LedgerCounters.CHANGES, offset) :
         ]["row"]
         rows = rows[rows >= 0]
-        found: Rows = self.grants[sorted_distinct(rows[self.side_rows_of(rows)["is_stale"] != 0])]
+        is_stale = self.side_rows_of(rows)["is_stale"] != 0
+        found: Rows = self.grants[sorted_distinct(rows[is_stale])]
         return found
 
     def add_usage_rows(self, offset: int, firsts: list[int]) -> Ints:
@@ -560,6 +561,9 @@ class Tables:
         self._native, row = None, 0
         while row < len(grants):
             row = core.index_grants(self.with_capacity(), row)
-        for row in side_rows["row"][self._side_row_index.array[side_rows["row"]] == 0].tolist():
+        rows = side_rows["row"]
+        is_new = self._side_row_index.array[rows] == 0
+        for row in rows[is_new].tolist():
             core.allocate_side_row(self.native, row)
-        self._side_rows.array[self._side_row_index.array[side_rows["row"]]] = side_rows[_SIDE_ROW_FIELDS]
+        positions = self._side_row_index.array[rows]
+        self._side_rows.array[positions] = side_rows[_SIDE_ROW_FIELDS]

@@ -34,7 +34,7 @@ is stored.
 import itertools
 from collections.abc import Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -78,7 +78,6 @@ _OFFSET_WORD = 3  # the index of the word that holds the offset, in a table slot
 U64 = npt.NDArray[np.uint64]
 I64 = npt.NDArray[np.int64]
 U8 = npt.NDArray[np.uint8]
-_Scalar = TypeVar("_Scalar", bound=np.generic)
 
 
 class DedupIndex:
@@ -504,7 +503,7 @@ def stored_offsets(entries: npt.NDArray[Any]) -> I64:
     return offsets
 
 
-def _contiguous(array: npt.NDArray[_Scalar]) -> npt.NDArray[_Scalar]:
+def _contiguous[Scalar: np.generic](array: npt.NDArray[Scalar]) -> npt.NDArray[Scalar]:
     """Return the array, or a copy if it is strided."""
     return array if array.flags.c_contiguous else array.copy()
 

@@ -142,7 +142,7 @@ def _clear_malformed_fields(data: ByteArray, fields: list[int]) -> list[int]:
     ):
         try:
             read(data[fields[start] : fields[end]].tobytes())
-        except (TallymarkError, ValueError, IndexError):
+        except TallymarkError, ValueError, IndexError:
             fields[end] = fields[start]
     if fields[EventParts.OPERATION] not in set(OperationType):
         fields[EventParts.OPERATION] = OperationType.NONE
