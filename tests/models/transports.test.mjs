@@ -1,7 +1,6 @@
 // The metered `fetch` without a provider's client: bodies, formats of responses, strict servers, `close` and `waitUntil`.
 
 import assert from "node:assert/strict";
-import { AsyncLocalStorage } from "node:async_hooks";
 import { createServer } from "node:http";
 import { test } from "node:test";
 
@@ -14,7 +13,6 @@ const PIECE = { model, choices: [{ index: 0, delta: { content: 'ä "}{\\ ' } }] 
 const LAST = { model, choices: [{ index: 0, delta: {}, finish_reason: "stop" }], usage: { prompt_tokens: 20, completion_tokens: 300 } };
 const eventOf = (document) => `data: ${JSON.stringify(document)}\n\n`;
 const WHOLE = eventOf(PIECE) + eventOf(LAST);
-globalThis.AsyncLocalStorage = AsyncLocalStorage; // for Node 18
 
 let accounts = 0;
 
@@ -180,10 +178,12 @@ test("a waitUntil that throws is reported, and breaks no call", async () => {
 
 test("the client works where getBuiltinModule throws, as in the edge runtime of Next.js", async () => {
   const { getBuiltinModule } = process;
+  globalThis.AsyncLocalStorage = getBuiltinModule("node:async_hooks").AsyncLocalStorage; // a global of that runtime
   process.getBuiltinModule = assert.fail;
   try {
     assert.equal((await billedTo("acme", () => client.take("acme", "ai_input_tokens", 1, { otherwise: false }))).allowed, true);
   } finally {
     Object.assign(process, { getBuiltinModule });
+    delete globalThis.AsyncLocalStorage;
   }
 });

@@ -1,7 +1,7 @@
 // Middleware that meters the requests of an Express application. It uses only what Node's own request, response and server have.
 
 import { checkNone, IngestError, invalid } from "./errors.js";
-import { canRefund, newRefundable, REFUND, REFUNDABLE, REPORT } from "./refunds.js";
+import { newRefundable, REFUND, REFUNDABLE, REPORT } from "./refunds.js";
 
 const SERVER_ERROR = 500; // the lowest status that `refundErrors` refunds
 const BODY_HEADERS = ["content-length", "content-encoding", "transfer-encoding"]; // which a preflight's response loses
@@ -91,7 +91,6 @@ export function metering(client, { account: accountOf, take, track, otherwise = 
   if (typeof accountOf !== "function") throw invalid("account is a function that returns the account of a request");
   if (take === track) throw invalid("name a metric as take or as track, not as both: a take also stores its event");
   for (const [name, value] of Object.entries({ otherwise, refundErrors })) if (typeof value !== "boolean") throw invalid(`${name} is true or false`);
-  if (refundErrors && !canRefund()) throw invalid("refundErrors needs the global crypto of Node 19 or newer");
   const { server, account: accountOfHandshake, ...unknown } = websockets || {};
   if (websockets !== false && (typeof server !== "object" || typeof server?.listen !== "function" || typeof accountOfHandshake !== "function")) {
     throw invalid("websockets is { server, account }: Node passes no handshake to Express and its middleware, so give your http.Server, and a function that finds a handshake's account from its headers");

@@ -41,7 +41,7 @@ export interface ClientOptions {
    * outbox, and events that `close` leaves. `events` has those that the client gives up. Default: `console.error`.
    */
   onError?: ((error: IngestError) => void) | undefined;
-  /** A folder on a local disk, in which tracked events wait. Processes whose keys have the same rights may share it. Needs Node 20.16, 22.3 or newer. */
+  /** A folder on a local disk, in which tracked events wait. Processes whose keys have the same rights may share it. Needs Node's file system. */
   outbox?: string | undefined;
   /** The size limit of the events in the outbox, from 64 KiB to 4 GiB. Default: 256 MiB, about 1.5 million events. */
   outboxBytes?: number | undefined;

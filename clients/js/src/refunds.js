@@ -10,6 +10,7 @@ export const REFUNDABLE = Symbol("refundable");
 export const REFUND = Symbol("refund");
 export const REPORT = Symbol("report");
 
+/** A browser has no `crypto.subtle` on a page without HTTPS. */
 export const canRefund = () => globalThis.crypto?.subtle !== undefined;
 
 /** Returns a `secret`, and the `id` of the take that it refunds. */

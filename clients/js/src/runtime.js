@@ -14,7 +14,7 @@ export function optionalBuiltin(name) {
 /** Returns a module of Node that an outbox needs. */
 export function builtin(name) {
   const found = optionalBuiltin(name);
-  if (!found) throw invalid("an outbox needs a file system, and Node 20.16, 22.3 or newer: leave the option outbox out to queue events in memory");
+  if (!found) throw invalid("an outbox needs a file system, as in Node: leave the option outbox out to queue events in memory");
   return found;
 }
 

@@ -17,7 +17,7 @@ export function billedTo(account, properties, work) {
     if (!["string", "number", "boolean", "bigint"].includes(typeof value)) throw invalid(`the property ${name} must be text or a number`);
   }
   const Storage = globalThis.AsyncLocalStorage ?? optionalBuiltin("async_hooks")?.AsyncLocalStorage;
-  if (!Storage) throw invalid("billedTo needs AsyncLocalStorage, as in Node 20.16, 22.3 or newer, or in a Cloudflare Worker with the flag nodejs_compat");
+  if (!Storage) throw invalid("billedTo needs AsyncLocalStorage, as in Node, or in a Cloudflare Worker with the flag nodejs_compat");
   globalThis[STORAGE] ??= new Storage();
   return globalThis[STORAGE].run({ account, properties: Object.fromEntries(given.map(([name, value]) => [name, String(value)])) }, work);
 }
