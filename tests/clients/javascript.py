@@ -2,17 +2,29 @@
 
 import asyncio
 import contextlib
+import json
 import os
 import re
 import shlex
 import subprocess
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "clients/js"
 PROGRAMS = Path(__file__).parent / "programs"
 INSTALLED = ROOT / ".clients"  # by `make clients`
 INSTALL = re.search(r"^npm install .*", (ROOT / "README.md").read_text("utf-8"), re.MULTILINE)[0]
+
+# Both packages have a command `tsc`, so the one in `.bin` could be either.
+each_tsc = pytest.mark.parametrize(
+    "tsc",
+    [
+        pytest.param(INSTALLED / "node_modules/typescript-7/bin/tsc", id="typescript-7"),
+        pytest.param(INSTALLED / "node_modules/typescript/bin/tsc", id="typescript-5"),
+    ],
+)
 
 
 def install(folder):
@@ -21,6 +33,12 @@ def install(folder):
     command = INSTALL.replace("path/to/tallymark", shlex.quote(str(ROOT))) + " --offline --no-audit"
     subprocess.run(["sh", "-c", command], cwd=folder, check=True, capture_output=True)
     return folder
+
+
+def configure_next(folder):
+    """Let Next.js find the packages of `make clients`, which are above the project's folder."""
+    settings = {"turbopack": {"root": str(INSTALLED)}}
+    (folder / "next.config.mjs").write_text(f"export default {json.dumps(settings)};")
 
 
 @contextlib.asynccontextmanager

@@ -11,7 +11,7 @@ import pytest
 from tallymark import AggType, AsyncClient, DimensionFilter, EventSource, MetricSchema
 
 from .conftest import ADMIN
-from .javascript import INSTALLED, run
+from .javascript import INSTALLED, each_tsc, run
 
 TYPESCRIPT = """
 import createClient from "openapi-fetch";
@@ -68,7 +68,8 @@ async def program(node, address):
 
 
 @pytest.mark.long
-async def test_a_client_in_typescript(program, address):
+@each_tsc
+async def test_a_client_in_typescript(program, address, tsc):
     tools = INSTALLED / "node_modules/.bin"
     with tempfile.TemporaryDirectory(dir=INSTALLED) as folder:
         Path(folder, "main.ts").write_text(program(TYPESCRIPT))  # noqa: ASYNC240
@@ -81,7 +82,7 @@ async def test_a_client_in_typescript(program, address):
             no_proxy="*",
         )
         await run(
-            tools / "tsc",
+            tsc,
             "--strict",
             "--module",
             "nodenext",

@@ -30,7 +30,18 @@ from tallymark_store.partition import living_blocks
 from tests.screens.browser import browser
 
 from .conftest import ADMIN
-from .javascript import INSTALL, INSTALLED, PACKAGE, PROGRAMS, ROOT, install, run, started
+from .javascript import (
+    INSTALL,
+    INSTALLED,
+    PACKAGE,
+    PROGRAMS,
+    ROOT,
+    configure_next,
+    each_tsc,
+    install,
+    run,
+    started,
+)
 
 pytestmark = pytest.mark.ci
 
@@ -144,27 +155,15 @@ async def test_the_page_runs_and_prints_what_it_says(project, address, runtime):
 
 @pytest.mark.parametrize("can_require_modules", [True, False])
 async def test_the_page_runs_with_require(project, address, can_require_modules):
-    """Node 18 and Jest can't require an ES module.
-
-    A Node that can has the same classes by `require` and by `import`.
-    """
-    flags = ["--no-experimental-require-module"]
-    if await run("node", "-p", "process.features.require_module", cwd=project) != "true\n":
-        flags, can_require_modules = [], False
+    """Jest can't require an ES module. Node can, and has the same classes by `require` and by `import`."""
+    flags = [] if can_require_modules else ["--no-require-module"]
     page = re.sub(r'import (.*) from "tallymark"', r'const \1 = require("tallymark")', PAGE)
     (project / "first.cjs").write_text(f"""(async () => {{ {page.replace("http://localhost:7080", address)}
         const imported = await import("tallymark");
         console.log(String(Object.keys(imported)) === String(Object.keys(require("tallymark")).sort()),
           imported.Client === Client);
         }})();""")
-    output = await run(
-        "node",
-        "--no-warnings",
-        *([] if can_require_modules else flags),
-        "first.cjs",
-        cwd=project,
-        NO_COLOR="1",
-    )
+    output = await run("node", *flags, "first.cjs", cwd=project, NO_COLOR="1")
     assert output.splitlines() == [*SAID, f"true {json.dumps(can_require_modules)}"]
 
 
@@ -216,7 +215,8 @@ async def test_a_page_of_a_named_site_reads_with_a_token_and_in_no_other_way(tmp
 
 @pytest.mark.long
 @pytest.mark.parametrize("packages", [(), ("react",), ("react", "@types/react")], ids=len)
-async def test_the_components_tag_has_types_and_the_package_needs_no_react(tmp_path, packages):
+@each_tsc
+async def test_the_components_tag_has_types_and_the_package_needs_no_react(tmp_path, packages, tsc):
     for name in packages:
         (tmp_path / "node_modules" / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / "node_modules" / name).symlink_to(INSTALLED / "node_modules" / name)
@@ -227,11 +227,12 @@ async def test_the_components_tag_has_types_and_the_package_needs_no_react(tmp_p
     has_types = "@types/react" in packages
     (tmp_path / "page.tsx").write_text('import type {} from "tallymark";' + (tags if has_types else ""))
     options = "--strict", "--noEmit", "--module", "preserve", "--target", "es2022", "--jsx", "react-jsx"
-    await run(BIN / "tsc", *options, "--skipDefaultLibCheck", "page.tsx", cwd=tmp_path)
+    await run(tsc, *options, "--skipDefaultLibCheck", "page.tsx", cwd=tmp_path)
 
 
 @pytest.mark.long
-async def test_the_types_take_the_page_and_refuse_mistakes(beside_others):
+@each_tsc
+async def test_the_types_take_the_page_and_refuse_mistakes(beside_others, tsc):
     mistakes = [
         'client.ingest({ account: "acme" });',
         'client.query("acme", "tokens", { period: "soon" });',
@@ -253,7 +254,7 @@ async def test_the_types_take_the_page_and_refuse_mistakes(beside_others):
     (beside_others / "required.cts").write_text(TYPED)
     (beside_others / "imported.mts").write_text(TYPED)
     await run(
-        BIN / "tsc",
+        tsc,
         "--strict",
         "--exactOptionalPropertyTypes",
         "--noEmit",
@@ -339,7 +340,8 @@ async def test_the_next_example_meters(beside_others, client, address, unused_tc
         "NEXT_TELEMETRY_DISABLED": "1",
         "NEXT_IGNORE_INCORRECT_LOCKFILE": "1",
     }
-    await run(BIN / "next", "build", "--no-lint", **given)
+    configure_next(beside_others)
+    await run(BIN / "next", "build", **given)
     async with started(BIN / "next", "start", "-H", "127.0.0.1", "-p", str(unused_tcp_port), **given):
         assert await statuses(unused_tcp_port, "/api/status", "/api/status") == [200, 200]
         assert await counted(client, 2) == 2

@@ -13,7 +13,7 @@ import pytest
 from tests.integration.releases import LAST
 from tests.plugins.tiers import rest_for_release
 
-from .javascript import INSTALLED, PACKAGE, PROGRAMS, ROOT, install, run
+from .javascript import INSTALLED, PACKAGE, PROGRAMS, ROOT, each_tsc, install, run
 
 pytestmark = pytest.mark.long
 
@@ -27,7 +27,6 @@ RELEASES = sorted(
 @pytest.fixture(params=rest_for_release(RELEASES, 1), ids=lambda path: path.name.partition(".")[0])
 def release(request, tmp_path):
     with tarfile.open(request.param) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path / "release")
     return tmp_path / "release"
 
@@ -54,7 +53,8 @@ async def test_the_go_api_keeps_each_released_name_type_tag_and_order(release, t
     assert [line for line in now if line in set(before)] == before
 
 
-async def test_released_typescript_programs_compile(release, tmp_path):
+@each_tsc
+async def test_released_typescript_programs_compile(release, tmp_path, tsc):
     page = (release / "docs/reference/javascript.md").read_text()
     program = "".join(re.findall(r"^```js\n(.*?)^```$", page, re.MULTILINE | re.DOTALL))
     assert "new Client(" in program
@@ -69,7 +69,7 @@ async def test_released_typescript_programs_compile(release, tmp_path):
         "--target",
         "es2022",
     ]
-    await run(INSTALLED / "node_modules/.bin/tsc", *options, "page.ts", cwd=tmp_path)
+    await run(tsc, *options, "page.ts", cwd=tmp_path)
 
 
 async def test_the_typescript_declarations_keep_each_released_name_and_type(release):
