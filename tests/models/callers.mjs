@@ -42,6 +42,16 @@ async function call(api, fields = {}, { prompt = PROMPT, most = 50, stream = fal
   return pieces;
 }
 
+/** Leaves a stream of the AI SDK after `read` pieces, without a signal and in another account's code. Waits for the settlement. */
+async function leave(fields, read) {
+  const result = billedTo("acme", () => streamText({ model: models["ai chat"], prompt: PROMPT, headers: headersOf(fields) }));
+  await billedTo("reader", async () => {
+    let pieces = 0;
+    for await (const _ of result.textStream) if (++pieces === read) break;
+  });
+  while ((await client.entitlement("acme", "ai")).held !== "0");
+}
+
 const scenes = {
   async whole() {
     for (const api of APIS) {
@@ -62,6 +72,9 @@ const scenes = {
     await assert.rejects(billedTo("acme", () => openai.responses.create({ model: "gpt-9", input: "" })), /no rate .* 'gpt-9'/);
     await assert.rejects(billedTo("acme", () => openai.images.generate({ prompt: "a cat" })), /can't count POST/);
     const asked = { messages: [{ role: "user", content: PROMPT }], max_tokens: 5_000 };
+    // With a signal and a `fetchWithTimeout` of its own, OpenAI's client reads `body` early, as it does in the edge runtime of Next.js.
+    const hooked = Object.assign(new OpenAI(options), { fetchWithTimeout(...request) { return OpenAI.prototype.fetchWithTimeout.apply(this, request); } });
+    await assert.rejects(billedTo("acme", () => hooked.chat.completions.create({ model: GPT, ...asked }, { signal: new AbortController().signal })), LimitReachedError);
     for (const helper of [() => anthropic.messages.stream({ model: CLAUDE, ...asked }), () => openai.chat.completions.stream({ model: GPT, ...asked })]) {
       await assert.rejects(billedTo("acme", helper).done(), ({ cause }) => cause instanceof LimitReachedError);
     }
@@ -84,17 +97,19 @@ const scenes = {
     await assert.rejects(billedTo("slow", () => call("chat", { statuses: ["silent"] }, { timeout: 500, maxRetries: 0 })), OpenAI.APIConnectionTimeoutError);
   },
 
-  // The second step of a stream starts while another account's code reads it. A reader that leaves the AI SDK's stream cancels nothing.
+  // The second step of a stream starts while another account's code reads it.
   async agent() {
     const tools = { weather: tool({ inputSchema: z.object({}), execute: async () => "dry" }) };
     const begin = (customer, fields) => billedTo(customer, () => streamText({ model: models["ai chat"], prompt: PROMPT, tools, stopWhen: stepCountIs(2), headers: headersOf({ customer, ...fields }) }));
     const results = ["acme", "globex"].map((customer) => begin(customer, { tool: true }));
     await billedTo("reader", async () => {
       for (const result of results) for await (const _ of result.textStream);
-      for await (const _ of begin("initech", { words: 2_000 }).textStream) break;
     });
-    while ((await client.entitlement("initech", "ai")).held !== "0");
   },
+
+  // AI SDK 6 cancels nothing when a reader leaves, and AI SDK 7 hangs up on the provider.
+  abandoned: () => leave({ words: 2_000 }, 1),
+  cancelled: () => leave({ words: 40, stall: 12 }, 12),
 
   // The settlement finds no server, or with KEPT no feature, and stays in the outbox of a client that closes.
   async unsettled() {

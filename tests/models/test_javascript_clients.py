@@ -16,17 +16,30 @@ from .conftest import CLAUDE, DOLLAR, GPT, command
 
 pytestmark = pytest.mark.long
 
+# The aliases under which each generation of the libraries is installed.
+MAJORS = {"latest": {}, "former": {"@ai-sdk": "@ai-sdk-3", "ai": "ai-6", "openai": "openai-6"}}
 
-def link_packages(folder):
+
+def link_libraries(folder, majors):
+    for name in ("@ai-sdk", "@anthropic-ai", "ai", "openai", "zod"):
+        installed = INSTALLED / "node_modules" / MAJORS[majors].get(name, name)
+        (folder / "node_modules" / name).symlink_to(installed.resolve(strict=True))
+
+
+def link_packages(folder, majors="latest"):
     (modules := folder / "node_modules").mkdir()
     (modules / "tallymark").symlink_to(PACKAGE)
-    for name in ("@ai-sdk", "@anthropic-ai", "ai", "openai", "zod"):
-        (modules / name).symlink_to(INSTALLED / "node_modules" / name)
+    link_libraries(folder, majors)
+
+
+@pytest.fixture(params=MAJORS)
+def majors(request):
+    return request.param
 
 
 @pytest.fixture
-def play(world, tmp_path, unused_tcp_port):
-    link_packages(tmp_path)
+def play(world, tmp_path, unused_tcp_port, majors):
+    link_packages(tmp_path, majors)
     shutil.copy(Path(__file__).parent / "callers.mjs", tmp_path)
     api = f"http://{world.node.api_address}"
     return lambda scene: run(
@@ -62,7 +75,6 @@ def link_client(folder, package):
 @pytest.fixture
 def released(tmp_path):
     with tarfile.open(ROOT / "tests/clients/released/d807c8b.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path / "release")
     return tmp_path / "release/clients/js"
 
@@ -93,7 +105,7 @@ async def test_a_settlement_outlasts_its_client_in_the_outbox(
 async def test_a_refusal_is_thrown_at_once_and_before_the_model_is_called(world, play):
     await world.client.grant("acme", "ai", DOLLAR // 100, every="month")
     await play("refused")
-    assert (await world.client.refusals("acme", "ai")).count == 14
+    assert (await world.client.refusals("acme", "ai")).count == 15
     assert not world.providers.requests
 
 
@@ -116,8 +128,25 @@ async def test_a_call_that_ends_early_is_estimated(world, play):
 
 async def test_each_step_of_an_agent_is_billed_to_the_account_that_began_it(world, play):
     await play("agent")
-    assert len(world.providers.answers) == 5
-    assert await world.settled("acme", "globex", "initech") == (world.providers.sent, {})
+    assert len(world.providers.answers) == 4
+    assert await world.settled("acme", "globex") == (world.providers.sent, {})
+
+
+@pytest.mark.parametrize("majors", ["former"])
+async def test_a_stream_that_the_ai_sdk_leaves_open_is_billed_whole(world, play):
+    await play("abandoned")
+    assert len(world.providers.answers) == 1
+    assert await world.settled("acme") == (world.providers.sent, {})
+
+
+@pytest.mark.parametrize("majors", ["latest"])
+async def test_a_stream_that_the_ai_sdk_cancels_is_estimated(world, play):
+    """The 12 pieces have 60 bytes."""
+    await play("cancelled")
+    counted, estimated = await world.settled("acme")
+    assert not counted
+    assert estimated["acme", GPT, "input"] > 0
+    assert estimated["acme", GPT, "output"] == 15
 
 
 async def test_64_callers_on_one_budget(world, play):

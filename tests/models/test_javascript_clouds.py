@@ -10,7 +10,7 @@ from tests.clients.javascript import run
 from . import test_python_transports
 from .clouds import INPUT, OUTPUT, SECRET, WORDS
 from .conftest import CLAUDE, GEMINI
-from .test_javascript_clients import link_packages
+from .test_javascript_clients import MAJORS, link_packages
 
 pytestmark = pytest.mark.long
 
@@ -18,9 +18,9 @@ clouds = test_python_transports.clouds
 MODELS = {"google": GEMINI, "bedrock": CLAUDE, "vertex": CLAUDE}
 
 
-@pytest.fixture
-def play(world, clouds, tmp_path):
-    link_packages(tmp_path)
+@pytest.fixture(params=MAJORS)
+def play(world, clouds, tmp_path, request):
+    link_packages(tmp_path, request.param)
     program = shutil.copy(Path(__file__).with_name("cloud_callers.mjs"), tmp_path)
     urls = {"TALLYMARK_URL": f"http://{world.node.api_address}", "CLOUDS_URL": clouds.url}
     names = {"CLAUDE": CLAUDE, "GEMINI": GEMINI, "SECRET": SECRET, "ANSWER": "".join(WORDS)}

@@ -16,9 +16,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, unused_port
 
 from tallymark_protocol.periods.boundaries import ALL_TIME
-from tests.clients.javascript import INSTALLED, ROOT, install, run, started
+from tests.clients.javascript import INSTALLED, ROOT, configure_next, install, run, started
 
 from .conftest import GPT
+from .test_javascript_clients import MAJORS, link_libraries
 
 pytestmark = pytest.mark.long
 
@@ -153,7 +154,9 @@ async def test_workerd(world, worker):
         await check_program(world, url)
 
 
-async def test_the_ai_sdk_in_a_worker(world, worker):
+@pytest.mark.parametrize("majors", MAJORS)
+async def test_the_ai_sdk_in_a_worker(world, worker, project, majors):
+    link_libraries(project, majors)
     text = f"""import {{ createOpenAI }} from "@ai-sdk/openai";
         import {{ streamText }} from "ai";
         import {{ billedTo, Client }} from "tallymark";
@@ -241,7 +244,8 @@ async def test_next_builds_the_react_example_and_meters_in_both_runtimes(world, 
     for name, text in files.items():
         (project / name).parent.mkdir(exist_ok=True)
         (project / name).write_text(text)
-    output = await run(BIN / "next", "build", "--no-lint", cwd=project, **environment)
+    configure_next(project)
+    output = await run(BIN / "next", "build", cwd=project, **environment)
     assert "node_modules/tallymark" not in output  # as in a warning of Node's API in the edge runtime
     port = unused_port()
     command = BIN / "next", "start", "-H", "127.0.0.1", "-p", str(port)

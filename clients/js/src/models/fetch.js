@@ -8,15 +8,19 @@ import { currentPayer } from "./payers.js";
 import { isStrict, noteStrict } from "./strict_servers.js";
 
 const REFUSED_BODY = new Set([400, 422]); // statuses
+const AI_SDK_AGENT = /ai-sdk[/-]/; // "ai-sdk/openai/…" in AI SDK 6, and "ai-sdk-openai/…" in AI SDK 7
 
 const asksForStream = (document, url) => document.stream || /stream[^/]*$/i.test(url.pathname);
 
-/** Returns a response whose first use throws an error. The providers' clients take a rejected `fetch` for a lost connection, and retry. */
+/**
+ * Returns a response whose status and headers throw an error. The providers' clients take a rejected `fetch` for a lost connection, and retry.
+ * The body doesn't throw, because OpenAI's client can look at it while an error still counts as a rejected `fetch`.
+ */
 function throwing(error) {
   const get = () => {
     throw error;
   };
-  return Object.defineProperties({}, Object.fromEntries(["ok", "status", "headers", "body"].map((name) => [name, { get }])));
+  return Object.defineProperties({}, Object.fromEntries(["ok", "status", "headers"].map((name) => [name, { get }])));
 }
 
 /** Returns the `text` of a request's body, and a `body` that can be sent twice. A stream can be read only once, and the caller may change a buffer. */
@@ -64,8 +68,8 @@ export function newMeteredFetch({ begin, reserve, settle, isInWorker }, feature,
     try {
       const { text, body } = await contentOf(input, init);
       const [{ document, outline }, { account, properties }, tally] = [readRequest(text), payer, new Tally()];
-      // The AI SDK reads a stream to its end after a hang-up, and Cloudflare stops the Worker before a long answer is settled.
-      if (isInWorker && !init.signal && asksForStream(document, url) && headers.get("user-agent")?.includes("ai-sdk/")) {
+      // The AI SDK can read a stream to its end after a hang-up, and Cloudflare stops the Worker before a long answer is settled.
+      if (isInWorker && !init.signal && asksForStream(document, url) && AI_SDK_AGENT.test(headers.get("user-agent") ?? "")) {
         throw invalid("in a Worker, this stream could go unbilled if its reader hangs up: pass abortSignal: request.signal, or another signal if there is no request");
       }
       const asked = { account, feature, properties, host: url.hostname, path: url.pathname, request: outline, unmeasuredTokens, outputTokens, seconds };

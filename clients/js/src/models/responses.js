@@ -1,6 +1,6 @@
 // Passes a model's response to its caller, and through a tally.
 
-// A stream is read ahead of its caller. The AI SDK cancels nothing when a reader leaves, and the provider bills the whole answer then.
+// A stream is read ahead of its caller. AI SDK 6 cancels nothing when a reader leaves, and the provider bills the whole answer then.
 const AHEAD_BYTES_MAX = 32 * 2 ** 20;
 
 /** @typedef {import("./counts.js").Tally} Tally */
