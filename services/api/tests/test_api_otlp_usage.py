@@ -210,11 +210,13 @@ def test_a_child_that_does_not_count_takes_nothing_from_its_parent(meter, api):
     assert meter.usage()["total"] == "43"
 
 
-def test_a_call_without_tokens_is_listed(meter):
+@pytest.mark.parametrize("no_call", ["execute_tool", "agent_step"])
+def test_a_call_without_tokens_is_listed(meter, no_call):
     meter.create(SPANS)
-    assert meter.spans(
-        *((n, 0, {OPERATION: name}) for n, name in enumerate(("chat", "execute_tool"), 1))
-    ) == (200, {})
+    assert meter.spans(*((n, 0, {OPERATION: name}) for n, name in enumerate(("chat", no_call), 1))) == (
+        200,
+        {},
+    )
     assert [(note["points"], "include_usage" in note["detail"]) for note in meter.notes()] == [(1, True)]
 
 

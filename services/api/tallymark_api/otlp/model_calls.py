@@ -20,9 +20,9 @@ SPAN_TOKENS: Final = f"{OTLP_PREFIX}spans:gen_ai.usage"  # the type of the token
 USAGE_PATHS: Final = "$.gen_ai.usage."  # the beginning of the paths of a span's usage
 OPERATION: Final = "$.gen_ai.operation.name"
 # The operations of the semantic conventions that are no call of a model. Instrumentations may make up names
-# for those that are.
+# for those that are. The AI SDK adds `agent_step`, which is the parent of a call and its tools.
 _NO_MODEL_CALLS: Final = frozenset(
-    {"create_agent", "invoke_agent", "invoke_workflow", "execute_tool", "plan", "retrieval"}
+    {"create_agent", "invoke_agent", "invoke_workflow", "execute_tool", "plan", "retrieval", "agent_step"}
 )
 # By type of token, its attributes: that of the semantic conventions, and that of their earlier versions.
 _TOKENS: Final = {
