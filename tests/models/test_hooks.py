@@ -42,7 +42,6 @@ providers = [kind(api_key="k", base_url=url) for kind in (openai.OpenAI, anthrop
 providers.append(genai.Client(api_key="k", http_options={"base_url": url}))
 # The changes by other libraries that make the SDK use its other patches.
 threading.Timer.start = threading.Thread.start
-asyncio.CancelledError = asyncio.InvalidStateError = type("Reloaded", (BaseException,), {})
 uwsgi = sys.modules["uwsgi"] = types.ModuleType("uwsgi")
 uwsgi.worker_id = uwsgi.mule_id = uwsgi.post_fork_hook = int
 

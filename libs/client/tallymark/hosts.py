@@ -136,26 +136,7 @@ def new_loop() -> asyncio.AbstractEventLoop:
 
     loop = asyncio.new_event_loop()
     loop.set_default_executor(Resolver(thread_name_prefix="tallymark-resolver"))
-    _repair_errors(loop)
     return loop
-
-
-def _repair_errors(loop: asyncio.AbstractEventLoop) -> None:
-    """Make asyncio's errors the classes that its futures raise, without which no timeout works.
-
-    Where gevent is installed, Datadog has asyncio loaded twice. In Python 3.11, futures then raise the errors
-    of the first copy.
-    """
-    future = loop.create_future()
-    for name in ("InvalidStateError", "CancelledError"):
-        try:
-            future.result()
-        except BaseException as error:
-            if type(error).__name__ != name:
-                raise
-            for module in (asyncio, asyncio.exceptions):
-                setattr(module, name, type(error))
-        future.cancel()
 
 
 # ---------------------------------------------------------------- cancellations
