@@ -177,7 +177,7 @@ browser: .tools/screens/.done ## install Chromium, in which tests look at the sc
 	@cd $(@D) && npm install --silent --no-audit --no-fund --no-package-lock
 	@touch $@
 
-node: ## install Node.js, in which tests run the JavaScript client, where there is none
+node: ## check that Node.js 26 or newer is on the PATH, in which tests run the JavaScript client
 	@.ci/install-node
 
 .PHONY: kubectl pythons
