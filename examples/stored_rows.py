@@ -21,7 +21,7 @@ import os
 import secrets
 import sqlite3
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from tallymark import (
     AggType,
@@ -43,10 +43,10 @@ PRO = Plan("rows_pro", {LIMIT.code: Allowance(10)})
 class Table:
     """A customer's rows in the application's database."""
 
-    def __init__(self, client: Client, customer: str) -> None:
+    def __init__(self, client: Client, database: sqlite3.Connection, customer: str) -> None:
         self._client = client
         self._customer = customer
-        self._rows = sqlite3.connect(":memory:", isolation_level=None)
+        self._rows = database
         self._rows.execute("create table row (customer text, content text)")
         self._limit: int | None = 0
         self.read_limit()
@@ -80,7 +80,7 @@ class Table:
 
 def main(address: str) -> dict[str, int | None]:
     """Run the example against the server at `address`; return the numbers that it prints."""
-    with Client([address]) as client:
+    with Client([address]) as client, closing(sqlite3.connect(":memory:", autocommit=True)) as database:
         with suppress(AlreadyExistsError):
             client.metrics.create(PEAK)
         with suppress(AlreadyExistsError):
@@ -88,7 +88,7 @@ def main(address: str) -> dict[str, int | None]:
         with suppress(AlreadyExistsError):
             client.plans.create(PRO)
         customer = f"customer-{secrets.token_hex(4)}"  # a new customer for each run
-        table = Table(client, customer)
+        table = Table(client, database, customer)
         free = sum(table.insert("text") for _ in range(5))
         client.subscribe(customer, PRO.code)
         table.read_limit()
