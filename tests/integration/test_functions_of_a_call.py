@@ -6,9 +6,8 @@ such as the fold, checkpoints and telemetry, is missing in some rounds, even on 
 """
 
 import asyncio
-import cProfile
 import os
-import pstats
+import pickle
 import signal
 import sys
 from collections import Counter
@@ -16,6 +15,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
+from counting_server import start_counting
 from ready_made import ReadyMade
 
 from tallymark import AggType, AsyncClient, Event, MetricSchema
@@ -41,17 +41,13 @@ Functions = Counter[tuple[str, int, str]]
 """How often functions run for a call; each by its file, line and name."""
 
 
-def functions_of(profile: cProfile.Profile | str) -> Functions:
-    """Return the functions of a round's profile, without those of this test and those that are built in.
+def functions_of(counted: Functions) -> Functions:
+    """Return the functions of one call of a round, without those of this test.
 
     In one call of a round, a function may be missing: the server may go on a little after its last answer.
     """
     return Counter(
-        {
-            function: (runs + 1) // CALLS
-            for function, (_, runs, *_) in pstats.Stats(profile).stats.items()
-            if function[0] not in ("~", __file__)
-        }
+        {function: (runs + 1) // CALLS for function, runs in counted.items() if function[0] != __file__}
     )
 
 
@@ -75,8 +71,8 @@ class CountingServer:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._profile = str(folder / "server.profile")
-        command = [sys.executable, str(Path(__file__).with_name("counting_server.py")), self._profile]
+        self._counts = folder / "server.counts"
+        command = [sys.executable, str(Path(__file__).with_name("counting_server.py")), str(self._counts)]
         command += ["dev", "--port", "0", "--api-port", "0", "--data-dir", str(folder / "data")]
         environment = {name: text for name, text in os.environ.items() if not name.startswith("TALLYMARK_")}
         environment["TALLYMARK_POLL_US"] = (
@@ -100,7 +96,7 @@ class CountingServer:
         """End the round, and return its functions."""
         self._process.send_signal(signal.SIGUSR2)
         self._wait_line("ended")
-        return functions_of(self._profile)
+        return functions_of(pickle.loads(self._counts.read_bytes()))
 
     def close(self) -> None:
         """End the server."""
@@ -133,11 +129,14 @@ async def count_functions(server: CountingServer) -> dict[tuple[str, str], Funct
             rounds: dict[str, list[Functions]] = {"server": [], "SDK": []}
             for _ in range(ROUNDS):
                 server.begin()
-                with cProfile.Profile() as profile:
+                counted = start_counting()
+                try:
                     for _ in range(CALLS):
                         await call()
+                finally:
+                    sys.setprofile(None)
                 rounds["server"].append(server.end())
-                rounds["SDK"].append(functions_of(profile))
+                rounds["SDK"].append(functions_of(counted))
             for where, (first, *others) in rounds.items():
                 for other in others:
                     first &= other
