@@ -95,7 +95,7 @@ async def command(*words, **settings):
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
-        await process.wait()
+        await process.communicate()
     assert process.returncode == 0, output.decode()
 
 

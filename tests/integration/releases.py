@@ -101,7 +101,7 @@ async def refusal(commit: str, data: Path, *arguments: object, settings: dict[st
     finally:
         if process.returncode is None:
             process.terminate()
-            await process.wait()
+            await process.communicate()
     after = contents(data)
     changed = [path for path in {*before, *after} if before.get(path, 0) != after.get(path, 0)]
     assert not changed, f"{commit} has changed {changed}"

@@ -94,7 +94,7 @@ async def test_a_cluster_of_plain_processes(tmp_path: Path) -> None:
         await run_command("tallymark cluster status --check", address, tmp_path)
     finally:
         os.killpg(process.pid, signal.SIGKILL)
-        await process.wait()
+        await process.communicate()  # `wait` returns before the children have closed the pipe
 
 
 @pytest.mark.ci

@@ -60,7 +60,7 @@ def test_a_stall_is_counted_with_the_module_that_held_the_loop():
 @pytest.mark.ci
 def test_a_sample_leaves_no_frames_for_the_garbage_collector():
     """Frames of other threads hold large arrays."""
-    code = stalls._sample_of.__wrapped__.__code__
+    code = stalls._sample_of.__code__
     gc.collect()
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:

@@ -48,7 +48,7 @@ async def command(folder: Path, *options: str) -> AsyncIterator[str]:
         yield re.match(r"ready gateway=(\S+)", (await process.stdout.readline()).decode())[1]
     finally:
         process.terminate()
-        await process.wait()
+        await process.communicate()
 
 
 async def test_a_folder_keeps_the_name_of_its_store(tmp_path):
