@@ -46,10 +46,7 @@ $(VENV)/.peers: pyproject.toml | $(BIN)/python
 	@echo "installing Tallymark and the clients of its peers into $(VENV)"
 	$(call install,$(VENV),-e '.[peers]')
 
-# uWSGI is compiled against the interpreter's headers.
 $(VENV)/.hosts: pyproject.toml | $(BIN)/python
-	@.ci/install-compiler
-	@.ci/install-headers $(BIN)/python
 	@echo "installing the programs that host the SDK in tests into $(VENV)"
 	$(call install,$(VENV),-e '.[hosts]')
 
