@@ -37,6 +37,7 @@ from tallymark_runtime.disk import Disk, File
 from tallymark_runtime.disk.mappings import expect_random_reads
 from tallymark_runtime.disk.paced import PacedFile
 from tallymark_runtime.system import system_calls
+from tallymark_runtime.system.memory import by_memory
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.immutable_files import FileDamagedError, ImmutableFile
 from tallymark_store.wal.pages import Pages
@@ -49,7 +50,7 @@ ENTRY_WORDS = 4
 BLOCK_ENTRIES = 128
 LINE_WORDS = 8  # the words in one cache line of the Bloom filter
 BITS_PER_ID = 16
-MERGE_BLOCKS = 4_096  # the blocks of entries that one step of a merge reads
+MERGE_BLOCKS = by_memory(256, 4_096)  # the blocks that one step of a merge reads; it holds them three times
 _ENTRY_BYTES = ENTRY_DTYPE.itemsize
 _MAGIC = b"TMKIDS01"
 _HEAD = struct.Struct("<8sqqQQI")
