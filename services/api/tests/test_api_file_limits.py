@@ -65,6 +65,13 @@ def test_a_file_that_nobody_waits_for_is_read_by_nobody(api):
     assert api("POST", "/v1/files/preview", body=b"customer,at,gb\nacme,2026-11-01,5\n")[1]["rows"] == 1
 
 
+def test_the_program_that_forks_has_one_thread(api):
+    """A child would inherit the locks of another thread, and Python warns of that in the server's log."""
+    assert api("POST", "/v1/files/preview", body=b"customer,at,gb\nacme,2026-11-01,5\n")[0] == 200
+    if CAN_FORK_WORKERS:
+        assert {child.num_threads() for child in psutil.Process().children() if is_worker(child)} == {1}
+
+
 @pytest.mark.long
 def test_a_file_that_takes_too_much_memory_is_refused(api):
     """Without harm to the server."""
