@@ -20,8 +20,8 @@ The groups: calling convention, result type, name without `tm_`, parameters.
 
 def read_header() -> str:
     """Return the text of the headers that `tallymark_core.h` includes, in that order."""
-    names = re.findall(r'^#include "(.+?)"', (NATIVE / "tallymark_core.h").read_text(), re.MULTILINE)
-    return "".join((NATIVE / name).read_text() for name in names)
+    names = re.findall(r'^#include "(.+?)"', (NATIVE / "tallymark_core.h").read_text("utf-8"), re.MULTILINE)
+    return "".join((NATIVE / name).read_text("utf-8") for name in names)
 
 
 def header_digest(header: str) -> int:
