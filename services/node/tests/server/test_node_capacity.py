@@ -372,12 +372,29 @@ async def test_sets_that_fill_the_memory_take_no_new_values(site):
 
 
 @pytest.mark.long
+async def test_the_account_that_fills_the_memory_gets_no_new_combinations(site):
+    """It would else use up the reserve of the paying accounts."""
+    pair = [DimensionFilter(key="from"), DimensionFilter(key="to")]
+    await site.client.metrics.create(MetricSchema(code="calls", filters=pair))
+    values = [(7, n) for n in range(2_000)] + [(8, 1), (8, 2)]
+    await site.client.ingest(
+        [Event(one, "calls", properties={"from": f"{n}", "to": f"{n}"}) for one, n in values]
+    )
+    await site.fill(1.05)
+    new = [
+        Event(7, "calls", properties={"from": "3", "to": "4"}),
+        Event(8, "calls", properties={"from": "1", "to": "2"}),
+    ]
+    assert await site.reasons(*new) == [FULL, None]
+
+
+@pytest.mark.long
 async def test_new_combinations_of_free_values_are_refused_last(site):
-    """Only they can multiply without a new value."""
+    """Only they can multiply without a new value. No account holds so much that it is rationed earlier."""
     pair = [DimensionFilter(key="from"), DimensionFilter(key="to")]
     await site.client.metrics.create(MetricSchema(code="calls", filters=pair))
     await site.client.ingest(
-        [Event(7, "calls", properties={"from": f"{n}", "to": f"{n}"}) for n in range(2_000)]
+        [Event(7 + n // 10, "calls", properties={"from": f"{n}", "to": f"{n}"}) for n in range(2_000)]
     )
     await site.fill(1.1)
     assert await site.reasons(Event(7, "calls", properties={"from": "1", "to": "2"})) == [None]
