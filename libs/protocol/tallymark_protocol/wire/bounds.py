@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import operator
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
@@ -116,20 +117,22 @@ class _BeyondError(Exception):
         super().__init__(f"has {len(value)} {unit}: at most {most} are allowed")
         self.path: list[str] = []
         self.is_entry = False  # whether the value is in a list or a map of the last field
+        self.details: dict[str, int] = {}
 
 
 def check_bounds(request: msgspec.Struct) -> int:
     """Refuse a request with a field beyond its bound. Return how many entries its lists and maps have.
 
     Raises:
-        InvalidRequestError: the message names the field and its bound.
+        InvalidRequestError: the message names the field and its bound. If the field is within an entry of a
+            list, `details["index"]` is that entry's index in the outermost list.
     """
     kind: Hashable = type(request)
     try:
         return checker_of(kind)(request)
     except _BeyondError as error:
         text = f"{'an entry of ' if error.is_entry else ''}`{'.'.join(error.path)}` {error}"
-    raise InvalidRequestError(text)
+        raise InvalidRequestError(text, details=error.details) from None
 
 
 def hints_of(kind: type[msgspec.Struct]) -> dict[str, Any]:
@@ -202,8 +205,10 @@ def _sized_checker(most: int, inner: list[_Check | None]) -> _Check:
         entries = len(value) * len(inner)
         try:
             for view, check in views:
-                entries += sum(map(check, view(value)))
+                rest = iter(view(value))
+                entries += sum(map(check, rest))
         except _BeyondError as error:
+            error.details["index"] = len(value) - operator.length_hint(rest) - 1
             error.is_entry |= not error.path
             raise
         return entries

@@ -265,7 +265,8 @@ def refused_files(url):
     yield f'{dollars}{overage}kind = "stripe"\nsecret_env = "SECRET"', "set in_units"
     hook = '[webhooks.w]\nsecret_env = "SECRET"\nurl = "%s"\n'
     yield hook % "example.com", "webhooks.w: a webhook's URL begins with"
-    yield hook % url + f'description = "{"x" * 9999}"', ":13: webhooks.w: a webhook's description"
+    yield hook % url + f'description = "{"x" * 5000}"', ":13: webhooks.w: a webhook's description"
+    yield hook % url + f'description = "{"x" * 9999}"', ":13: webhooks.w: `calls.description` has 9999"
 
 
 async def test_a_file_with_too_many_plans_changes_nothing(run, client):

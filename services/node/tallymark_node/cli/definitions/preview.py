@@ -37,10 +37,12 @@ async def check_accepted(
     try:
         found = await internal.call_new(client, m.DefinitionsPreview(calls), m.Previewed, None)
     except InvalidRequestError as error:
-        if error.code != ErrorCode.UNSUPPORTED_VERSION:
+        if error.code == ErrorCode.UNSUPPORTED_VERSION:
+            warn("warning: the server is too old to check a whole file, and may refuse a part of it")
+            return
+        if "index" not in error.details:
             raise
-        warn("warning: the server is too old to check a whole file, and may refuse a part of it")
-        return
+        found = m.Previewed(error.details["index"], error.message)  # a field is beyond its bound
     if found.refused is not None:
         refused = steps[found.refused]
         raise EntryError((refused.section, refused.key), found.reason)
