@@ -2,7 +2,8 @@
 
 import asyncio
 import contextlib
-from typing import NamedTuple
+from functools import partial
+from typing import NamedTuple, get_protocol_members
 from unittest import mock
 
 from click.testing import CliRunner
@@ -13,6 +14,7 @@ from tallymark_node.backup.continuous import service
 from tallymark_node.config import load
 from tallymark_node.main import cli
 from tallymark_protocol.periods.boundaries import ALL_TIME
+from tallymark_runtime.object_stores.targets import ConditionalTarget
 
 ADMIN = "B0jrphAPOY7pg92AN0c9MN4yecczLMdwnx4O+A1KF/k="
 SECRET = "the secret of this test's cluster"
@@ -24,14 +26,13 @@ class Line:
     def __init__(self, bucket, *, is_cut=False):
         self.is_cut = is_cut
         self._bucket = bucket
+        for name in get_protocol_members(ConditionalTarget):  # `isinstance` doesn't ask `__getattr__`
+            setattr(self, name, partial(self._request, name))
 
-    def __getattr__(self, name):
-        def request(*args):
-            if self.is_cut:
-                raise OSError("the line is cut")
-            return getattr(self._bucket, name)(*args)
-
-        return request
+    def _request(self, name, *args):
+        if self.is_cut:
+            raise OSError("the line is cut")
+        return getattr(self._bucket, name)(*args)
 
 
 class Served(NamedTuple):

@@ -20,9 +20,10 @@ from .backed_up_servers import ADMIN, Line, served, settings_of, until
 class SlowLine(Line):
     delay_s = 0.0
 
-    def add_exclusively(self, *args):
-        time.sleep(self.delay_s)
-        return self.__getattr__("add_exclusively")(*args)
+    def _request(self, name, *args):
+        if name == "add_exclusively":
+            time.sleep(self.delay_s)
+        return super()._request(name, *args)
 
 
 @pytest.fixture
