@@ -5,7 +5,7 @@ import gc
 import pytest
 
 from tallymark_protocol.errors import BackpressureError, InvalidRequestError
-from tallymark_runtime.system import memory
+from tallymark_runtime.system import memory, memory_guard
 from tallymark_runtime.system.clock import ManualClock
 from tallymark_runtime.system.memory_guard import MemoryGuard, unreclaimable_bytes
 
@@ -42,6 +42,20 @@ def test_garbage_is_collected_before_work_is_refused(monkeypatch):
         guard.check(40)
     clock.advance(10**9)
     guard.check(40)
+
+
+def test_freed_memory_is_returned_near_the_limit_and_again_after_some_growth(monkeypatch):
+    used, released = [0], []
+
+    def release():
+        released.append(used[0])
+        used[0] -= 10
+
+    monkeypatch.setattr(memory_guard, "release_memory", release)
+    guard = MemoryGuard(400 * memory.MIB, lambda: used[0] * memory.MIB, ManualClock())
+    for used[0] in (100, 350, 360, 365, 370, 375, 200, 355):
+        guard.release_freed()
+    assert released == [360, 370, 355]
 
 
 def test_a_childs_memory_is_kept_from_all_but_its_batches():

@@ -6,10 +6,10 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from typing import Any
 
 from tallymark_framing.shields import shield
+from tallymark_runtime.system.memory_guard import GUARD
 
 
 class DedicatedThreads:
@@ -20,9 +20,12 @@ class DedicatedThreads:
 
     async def __call__(self, function: Callable[..., Any], *args: Any, **named: Any) -> Any:
         """Run a function in a thread."""
-        return await asyncio.get_running_loop().run_in_executor(
-            self._executor, partial(function, *args, **named)
-        )
+
+        def run() -> Any:
+            GUARD.release_freed()  # checkpoints, merges and spills can't be refused, and overlap
+            return function(*args, **named)
+
+        return await asyncio.get_running_loop().run_in_executor(self._executor, run)
 
     def close(self) -> None:
         """Shut the pool down without waiting for its threads."""

@@ -2,6 +2,9 @@
 
 The limits of `memory` each fit a small machine, but not if all are reached at once. So heavy work first asks
 `GUARD`, which measures the process. Takes, single events and running totals never ask.
+
+`malloc` gives a large block its own pages, and so doesn't fill the gaps that small blocks have left in its
+heap. On a full server with 512 MB these gaps take up to 80 MiB, so work in threads first returns them.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ from tallymark_runtime.system.system_calls import process_facts, release_memory
 
 BATCH_BYTES_MIN: Final = 4 * 1024  # from which on a chunk is heavy work
 _MARGIN_BYTES: Final = 128 * MIB  # for code, sockets, the page cache, checkpoints and archiving
+_RELEASE_MARGIN_BYTES: Final = 48 * MIB  # this near the limit, work in threads returns freed memory,
+_RELEASE_GROWTH_BYTES: Final = 16 * MIB  # if the process has grown so much. That takes about 10 ms.
 _BATCH_COPIES: Final = 4  # of a chunk, on its way to the log
 _SECOND_NS: Final = 10**9
 
@@ -40,6 +45,7 @@ class MemoryGuard:
         self._is_spilling_behind = False
         self._next_collection_ns = self._next_batch_ns = 0
         self._next_collection_bytes = (limit_bytes or 0) // 2  # garbage is collected before memory is short
+        self._least_bytes = 0  # that `release_freed` has measured since it last returned memory
 
     def check(self, needed_bytes: int) -> None:
         """Refuse work that needs more memory than is free."""
@@ -70,6 +76,18 @@ class MemoryGuard:
                 raise BackpressureError("events arrive faster than the server moves them out of its memory")
             self._next_batch_ns = now_ns + _SECOND_NS
         self._check_free(_BATCH_COPIES * size)  # a child with reserved memory must be able to send its events
+
+    def release_freed(self) -> None:
+        """Return freed memory to the system if the process has grown near its limit. For any thread."""
+        if self._limit_bytes is None:
+            return
+        used_bytes = self._used_bytes()
+        self._least_bytes = min(self._least_bytes, used_bytes)
+        if used_bytes > max(
+            self._limit_bytes - _RELEASE_MARGIN_BYTES, self._least_bytes + _RELEASE_GROWTH_BYTES
+        ):
+            release_memory()
+            self._least_bytes = self._used_bytes()
 
     def _check_free(self, needed_bytes: int) -> None:
         if self._limit_bytes is None:
