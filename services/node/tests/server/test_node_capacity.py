@@ -480,7 +480,7 @@ async def test_the_status_forecasts_over_restarts(site):
     assert "mostly dimension values" in warning
     assert json.loads(shown.stdout)["problems"] == [f"the store {name}: {warning}"]
     assert (await site.http("/v1/cluster"))["stores"][0]["capacity"]["warnings"] == found["warnings"]
-    assert site.reports.count(warning) == 1
+    assert site.reports.count(f"warning: {warning}") == 1
     (store,) = (await site.client._call(ClusterStatus(), ClusterInfo, 5)).stores
     sent = bytes(cluster_grpc._store(store))
     assert GrpcStore.parse(sent).capacity.memory.days_left == found["memory"]["days_left"]

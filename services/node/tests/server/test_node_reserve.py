@@ -1,5 +1,6 @@
 """A server whose memory is full refuses strangers first, and says whom the operator could erase."""
 
+import asyncio
 import re
 from datetime import UTC, datetime
 
@@ -174,29 +175,110 @@ async def test_an_erasure_frees_the_accounts_sets_and_keeps_their_sizes(site):
         await site.start()
 
 
-@pytest.mark.parametrize("pays", [False, True])
-async def test_one_account_doesnt_use_up_the_reserve_with_the_members_of_a_cap(site, pays):
+async def with_capped_feature(site, *, pays):
+    """Fill the store to 91 %. The account "greedy" has used a feature that counts each user three times."""
     client = site.client
     await client.metrics.create(MetricSchema(code="hits"))
-    caps = [Cap("daily", 100, "day", per="user")]
+    caps = [Cap(every, 100, every, per="user") for every in ("hour", "day", "month")]
     await client.features.create(Feature("api", [Draw("hits")], Allowance(10**9), caps=caps))
     await with_ballast(site)
     for account in ("pro", "greedy" if pays else "pro"):
         await client.subscribe(account, "pro")
     await client.ingest([Event(one, "hits", properties={"user": "ann"}) for one in ("greedy", "acme")])
     await site.fill(0.91)
-    for first in range(0, 20_000, 100):
-        events = [
-            Event("greedy", "hits", properties={"user": f"user {n}"}) for n in range(first, first + 100)
-        ]
-        reasons = await site.reasons(*events)
-        await site.watch.check()
-        if set(reasons) == {FULL}:
-            break
+
+
+def users(first, count):
+    return [Event("greedy", "hits", properties={"user": f"user {n}"}) for n in range(first, first + count)]
+
+
+async def used_fraction(site):
+    await site.node._store.store.wait_applied(site.partition)
+    await site.watch.check()
     memory = site.watch.capacity().memory
-    assert 1 <= memory.used_bytes / memory.limit_bytes < 1.08
+    return memory.used_bytes / memory.limit_bytes
+
+
+async def check_that_others_go_on(site):
     others = [
         Event(one, "hits", properties={"user": user}) for one, user in [("greedy", "ann"), ("acme", "bob")]
     ]
-    assert await site.reasons(*others, member("pro", "colleague")) == [None] * 3
-    assert await client.subscribe("newco", "pro")
+    assert await site.reasons(*others, Event("acme", "users", 5), member("pro", "colleague")) == [None] * 4
+    assert await site.client.hold("acme", "api", 1, id="job", properties={"user": "ann"})
+    assert await site.client.subscribe("newco", "pro")
+
+
+@pytest.mark.parametrize("batch", [100, 10_000])
+@pytest.mark.parametrize("pays", [False, True])
+async def test_one_account_doesnt_use_up_the_reserve_with_the_members_of_a_cap(site, pays, batch):
+    """Nor with the values of a set afterwards. One large batch is several times the reserve."""
+    await with_capped_feature(site, pays=pays)
+    for first in range(0, 20_000, batch):
+        reasons = await site.reasons(*users(first, batch))
+        await site.watch.check()
+        if set(reasons) == {FULL}:
+            break
+    assert 0.98 <= await used_fraction(site) < 1.05
+    assert FULL in await site.reasons(*(Event("greedy", "users", n) for n in range(10_000)))
+    assert await used_fraction(site) < 1.05
+    await check_that_others_go_on(site)
+
+
+@pytest.mark.parametrize("pays", [False, True])
+async def test_one_account_doesnt_use_up_the_reserve_with_reservations(site, pays):
+    """The warning names it, and their memory is free once they have expired."""
+    await with_capped_feature(site, pays=pays)
+    before, properties = await used_fraction(site), {"user": "ann", "a": "x" * 1_000, "b": "x" * 1_000}
+    holds = [site.client.hold("greedy", "ai", 1, id=f"job {n}", properties=properties) for n in range(400)]
+    results = await asyncio.gather(*holds, return_exceptions=True)
+    assert {one.details["reason"] for one in results if isinstance(one, Exception)} == {FULL}
+    assert 0.98 <= await used_fraction(site) < 1.05
+    assert re.search(r"'greedy' \(0\.[1-4] MB\)", " ".join((await site.command("status")).output.split()))
+    await check_that_others_go_on(site)
+    await site.client.advance_clock(days=1)
+    assert await site.reasons(Event("acme", "tokens", 1, properties=KNOWN)) == [None]
+    assert await used_fraction(site) < before + 0.02
+    assert await site.client.hold("greedy", "ai", 1, id="later", properties=properties)
+
+
+async def test_a_large_subscribers_settled_reservations_use_no_ration(site):
+    """Together they would take several rations."""
+    await site.client.subscribe("abuser", "pro")
+    await with_ballast(site)
+    await site.fill(1.02)
+    for number in range(100):
+        async with site.client.reserve(
+            "abuser", "ai", 1, properties={"note": f"{number}".ljust(1_000)}
+        ) as job:
+            job.use({"tokens": 1})
+    assert await site.reasons(member("abuser", "colleague")) == [None]
+
+
+async def test_an_import_into_an_empty_store_takes_nothing_from_a_subscribers_reserve(site):
+    site.watch.limit_bytes = 50_000_000
+    await site.watch.check()
+    await site.client.subscribe("bigco", "pro")
+    assert (await site.client.ingest(long_members("bigco"))).ok
+    await site.fill(0.92)
+    assert await site.reasons(member("bigco", "colleague")) == [None]
+    assert (await site.client.take("bigco", "tokens", 1, properties={"member": "taker"})).allowed
+
+
+async def test_the_status_names_an_account_that_was_refused_before_memory_looks_nearly_full(site):
+    """The refusal sends the operator to the status, and by then the state may have shrunk."""
+    site.watch.limit_bytes = 2_000_000
+    await site.watch.check()
+    assert FULL in await site.reasons(*long_members("bigco"))
+    await site.fill(0.75)
+    status = await site.command("status")
+    assert "values of 'bigco' were refused in the last 24 hours" in " ".join(status.output.split())
+    assert status.exit_code == 1
+    assert any(text.startswith("warning: memory was nearly full") for text in site.reports)
+    await site.client.advance_clock(days=2)
+    assert "memory was" not in (await site.command("status")).output
+
+
+async def test_the_log_warns_again_when_the_reserve_is_gone(site):
+    await site.fill(0.92)
+    await site.fill(1.12)
+    assert ["refused, also for paying" in text for text in site.reports if "is full" in text] == [False, True]

@@ -64,6 +64,7 @@ def _largest(accounts: npt.NDArray[Any], sizes: npt.NDArray[Any] | float) -> Cou
 
 def _ledger_bytes(ledger: Ledger) -> Counter[int]:
     found = Counter(dict(ledger.subscriptions.largest(_CANDIDATES)))
+    found.update(dict(ledger.reservations.largest(_CANDIDATES)))
     if ledger.feature_log:
         for rows in (ledger.tables.grants, ledger.tables.months, ledger.tables.usages):
             found += _largest(rows["account"], rows.itemsize)

@@ -4,8 +4,8 @@ Only unspillable state counts, because all other state is spilled to make space.
 
     80 %     a warning, and new dimension values are rationed by account (`value_room`)
     90 %     new accounts and new dimension values are refused, except those of accounts that pay
-    100 %    also new values of sets, if the sets take a tenth of the limit; and new counts of caps and new
-             combinations, of an account that holds a twentieth of the limit
+    100 %    also new values of sets, if the sets take a tenth of the limit; and all growth of an account that
+             holds a twentieth of the limit is rationed
     110 %    the reserve is gone: accounts that pay are refused too
     120 %    also new combinations of known values, if dimension values take a tenth of the limit
 
@@ -126,15 +126,9 @@ def decide_refusals(use: MemoryUse, limits: Limits, before: Refused) -> Refused:
     return refused
 
 
-def large_accounts(use: MemoryUse, limits: Limits, held: Iterable[tuple[int, int]]) -> list[int]:
-    """Return the accounts that must not go on growing, once half of the reserve is gone.
-
-    `held` has the accounts that hold the most, with their bytes.
-    """
-    half = (REFUSAL_FRACTION + limits.reserve_fraction) / 2
-    if all(size < bound for size, bound in _bounded_sizes(use, limits, half)):
-        return []
-    return [account for account, size in held if size >= _LARGE_FRACTION * (limits.in_force or 0)]
+def large_bytes(limits: Limits) -> int:
+    """Return how much an account must hold to be large, and so rationed in the reserve's second half."""
+    return _UNLIMITED_BYTES if limits.in_force is None else int(_LARGE_FRACTION * limits.in_force)
 
 
 def capacity_warnings(
@@ -144,16 +138,19 @@ def capacity_warnings(
     damage: Sequence[str] = (),
     largest: Sequence[tuple[str, int]] = (),
     fillings: Iterable[Filling] = (),
+    *,
+    rationed: Sequence[str] = (),
 ) -> dict[str, str]:
     """Return a warning text for each of the `CAUSES` that applies.
 
     `damage` describes each damaged file. `largest` has the accounts that hold the most, with their bytes.
-    `fillings` are the partitions' other limits.
+    `fillings` are the partitions' other limits. `rationed` are accounts that were lately refused a value.
     """
     memory, disk, warnings = capacity.memory, capacity.disk, {}
     used = f"state that can't spill takes {_size_text(memory.used_bytes)} of {_size_text(memory.limit_bytes)}"
     mostly = f"mostly {capacity.largest_kind.replace('_', ' ')}"
-    state = f"{used}, {mostly}{_holders_text(largest, memory.limit_bytes)}"
+    state = f"{used}, {mostly}; {_holders_and_advice(largest, memory.limit_bytes)}"
+    of_rations = f"new dimension values of {', '.join(rationed)} were refused in the last 24 hours"
     if refused:
         what = "new accounts and dimension values"
         if Refused.SET_VALUES in refused:
@@ -164,11 +161,13 @@ def capacity_warnings(
             if Refused.PAYERS in refused
             else f"and from {reserve_end} on also for paying accounts"
         )
-        warnings["memory_full"] = (
-            f"memory is full, so {what} are refused, {payers}: {state}; {_MEMORY_ADVICE}"
-        )
+        warnings["memory_full"] = f"memory is full, so {what} are refused, {payers}: {state}"
     elif _is_nearly_full(memory):
-        warnings["memory_high"] = f"memory is nearly full: {state}; {_MEMORY_ADVICE}"
+        start = _size_text(int(REFUSAL_FRACTION * memory.limit_bytes))
+        effect = f"so {of_rations}" if rationed else f"and new accounts are refused from {start} on"
+        warnings["memory_high"] = f"memory is nearly full, {effect}: {state}"
+    elif rationed:  # values take more memory until they move to their file
+        warnings["memory_high"] = f"memory was nearly full, so {of_rations}: now {state}"
     if not refused and _will_be_full_soon(memory):
         warnings["memory_growth"] = f"memory {_forecast_text(memory)}, {mostly}; {_MEMORY_ADVICE}"
     if limits.setting and not limits.has_fitted and memory.used_bytes >= WARNING_FRACTION * limits.setting:
@@ -198,16 +197,18 @@ def capacity_warnings(
     return warnings
 
 
-def _holders_text(largest: Sequence[tuple[str, int]], limit_bytes: int) -> str:
+def _holders_and_advice(largest: Sequence[tuple[str, int]], limit_bytes: int) -> str:
     """Name the largest accounts, but no ordinary ones: erasing those would free next to nothing."""
     named = [
         f"{name} ({_size_text(size)})" for name, size in largest if size >= _NAMED_FRACTION * limit_bytes
     ]
     if named:
-        return f"; the accounts that hold the most are {', '.join(named)}"
-    return (
-        f"; it is spread over many accounts, with at most {_size_text(largest[0][1])} each" if largest else ""
-    )
+        erasing = "erase one that misuses your service with `tallymark accounts erase`"
+        return f"the accounts that hold the most are {', '.join(named)}; {erasing}, {_MEMORY_ADVICE}"
+    if largest:
+        most = _size_text(largest[0][1])
+        return f"it is spread over many accounts, with at most {most} each; {_MEMORY_ADVICE}"
+    return _MEMORY_ADVICE
 
 
 def _is_nearly_full(use: ResourceUse) -> bool:

@@ -41,7 +41,8 @@ _MEASURE_TIMEOUT_S: Final = 0.5
 _COUNT_INTERVAL_NS: Final = 5 * 10**9  # the longest time between two counts of a busy store's memory
 _KEPT_ACCOUNTS: Final = 32  # of those that hold the most; more than can be large
 _NAMED_ACCOUNTS: Final = 3  # in a warning
-_SEARCH_DIVISOR: Final = 50  # they are searched again when the state has changed by this part of the limit
+# They are searched again when the state has changed, or one account has added, this part of the limit.
+_SEARCH_DIVISOR: Final = 50
 _EVENT_BYTES_MAX: Final = 4_096  # the most unspillable memory that one event can add
 
 
@@ -183,17 +184,19 @@ class CapacityWatch:
             self._is_crowded = not self._is_crowded
             self._ports.on_crowded(self._is_crowded)
         self.refused = rules.decide_refusals(use, self._memory_limits(), self.refused)
+        if self.refused & ~before[0]:
+            self._reported.discard("memory_full")  # the warning says what is refused
         if before != (self.refused, self._samples.has_fitted):
             self._spawn(self.check())  # reports the refusal, and saves `has_fitted`
         elif self.refused and not self._disk_lock.locked() and self._is_search_due(use):
             self._spawn(self.check())
-        self._set_large_accounts(use)
         free, rationed = rules.room_for_values(use, self._memory_limits())
         self._room.update(
             self.refused,
             free_bytes=free,
             rationed_bytes=rationed,
             reserve_bytes=rules.reserve_bytes(use, self._memory_limits()),
+            large_bytes=rules.large_bytes(self._memory_limits()),
         )
         for partition in leading:
             partition.new_values = partition.new_values or NewValues(self._room, self._store.catalog)
@@ -205,10 +208,6 @@ class CapacityWatch:
                 self._spawn(self._load_known_accounts(partition, partition.restrictions))
             if partition.restrictions is not None:
                 partition.restrictions.has_reserve = Refused.PAYERS not in self.refused
-
-    def _set_large_accounts(self, use: MemoryUse) -> None:
-        held = [(account, size) for _, account, size in self._largest]
-        self._room.large_accounts = rules.large_accounts(use, self._memory_limits(), held)
 
     async def _load_known_accounts(self, partition: Partition, restrictions: Restrictions) -> None:
         try:
@@ -236,7 +235,7 @@ class CapacityWatch:
             for cause, text in self.capacity().warnings.items():
                 if cause not in self._reported:
                     self._reported.add(cause)
-                    self._ports.report(text)
+                    self._ports.report(f"warning: {text}")
             if (samples := self._samples) != self._saved:
                 try:
                     await self._ports.offload(save_samples, self._disk, samples)
@@ -247,10 +246,12 @@ class CapacityWatch:
     async def _find_largest_accounts(self) -> None:
         """Search for the accounts that hold the most, if memory is nearly full and has changed."""
         use = self._count_memory()
-        size, limit = use.unspillable_bytes, self._memory_limits().in_force
+        size, limit, holdings = use.unspillable_bytes, self._memory_limits().in_force, self._room.holdings
         if limit is None or (size < WARNING_FRACTION * limit and not self.refused):
             self._largest, self._searched_at_bytes = [], 0
+            holdings.begin_search()
         elif self._is_search_due(use):
+            holdings.begin_search()
             found = Counter[tuple[int, int]]()
             for number, partition in list(self._store.partitions.items()):
                 with contextlib.suppress(UnavailableError):
@@ -259,21 +260,36 @@ class CapacityWatch:
                         found.update({(number, account): held for account, held in own.items()})
             self._largest = [(*key, held) for key, held in found.most_common(_KEPT_ACCOUNTS)]
             self._searched_at_bytes = size
-        self._set_large_accounts(use)
+        holdings.end_search({account: held for _, account, held in self._largest})
 
     def _is_search_due(self, use: MemoryUse) -> bool:
         limit = self._memory_limits().in_force
         change = abs(use.unspillable_bytes - self._searched_at_bytes)
+        change = max(change, *self._room.holdings.added.values(), 0)
         return limit is not None and change >= limit // _SEARCH_DIVISOR
 
     def _largest_accounts(self, *, with_names: bool) -> list[tuple[str, int]]:
-        found = []
-        for number, account, size in self._largest:
-            partition = self._store.partitions.get(number)
-            if partition is not None and partition.judged.erased.offset_of(account) < 0:
-                name = partition.judged.names.name_of(account) if with_names else ""
-                found.append((repr(name) if name else str(account), size))
-        return found[:_NAMED_ACCOUNTS]
+        found = [
+            (self._label(number, one, with_names=with_names), size) for number, one, size in self._largest
+        ]
+        return [(label, size) for label, size in found if label][:_NAMED_ACCOUNTS]
+
+    def _rationed_accounts(self, *, with_names: bool) -> list[str]:
+        """Return some accounts that were refused a value in the last 24 hours."""
+        found, since_ns = [], self._store.clock.now_ns() - DAY_NS
+        for number, partition in self._store.partitions.items():
+            refusal = partition.new_values and partition.new_values.last_refusal
+            if refusal and refusal[1] > since_ns:
+                found.append(self._label(number, refusal[0], with_names=with_names))
+        return [*filter(None, found)][:_NAMED_ACCOUNTS]
+
+    def _label(self, number: int, account: int, *, with_names: bool) -> str:
+        """Return how a warning names an account; "" if it is erased, or its partition has gone."""
+        partition = self._store.partitions.get(number)
+        if partition is None or partition.judged.erased.offset_of(account) >= 0:
+            return ""
+        name = partition.judged.names.name_of(account) if with_names else ""
+        return repr(name) if name else str(account)
 
     async def check_if_due(self) -> None:
         """Run `check` if today has no sample yet."""
@@ -330,6 +346,7 @@ class CapacityWatch:
                 damage,
                 self._largest_accounts(with_names=with_names),
                 self._fillings(),
+                rationed=self._rationed_accounts(with_names=with_names),
             ),
         )
 

@@ -16,7 +16,7 @@ def add(room, numbers):
     """Offer a value of 100 bytes for each account, and return the accounts of the stored values."""
     accounts, sizes = np.array(numbers, np.uint64), np.full(len(numbers), 100)
     fits = room.fitting(accounts, sizes)
-    room.charge(accounts[fits], sizes[fits], ~fits[fits])
+    room.charge(accounts[fits], sizes[fits], is_overdraft=~fits[fits], is_from_reserve=~fits[fits])
     room.shrink(int(sizes[fits].sum()))
     return accounts[fits].tolist()
 

@@ -9,7 +9,7 @@ the open ones.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import deque
+from collections import Counter, deque
 from typing import Final, NamedTuple
 
 import msgspec
@@ -21,9 +21,12 @@ from tallymark_protocol.periods.boundaries import DAY_NS
 
 _OF_SHARE: Final = property_set(SHARE_PROPERTIES.items())
 _LATE_NS: Final = 7 * DAY_NS
+RESERVATION_BYTES: Final = 380  # without its properties
 _BLOCK_BYTES: Final = 400
-_SWEEP_RESERVATIONS_MIN: Final = 1_024  # with fewer reservations, `commit` doesn't look for expired ones
-_SWEEP_BLOCKS_NS: Final = DAY_NS // 24  # how often `commit` drops old blocks, even if no reservation is made
+_CHAIN_BYTES: Final = 600
+# `commit` drops expired reservations this often, and when their memory has doubled to at least this size.
+_SWEEP_NS: Final = DAY_NS // 24
+_SWEEP_BYTES_MIN: Final = 400_000
 
 
 class Reservation(NamedTuple):
@@ -51,9 +54,9 @@ class Reservation(NamedTuple):
         return self.expires_ns + _LATE_NS if self.outlasts_ns or self.block else self.expires_ns
 
     @property
-    def extra_bytes(self) -> int:
-        """The memory of the properties, and of a block's digest and last sign of life."""
-        return len(self.properties) + (_BLOCK_BYTES if self.block else 0)
+    def memory_bytes(self) -> int:
+        """The approximate memory use, with a block's digest and last sign of life."""
+        return RESERVATION_BYTES + len(self.properties) + (_BLOCK_BYTES if self.block else 0)
 
 
 class ReservationRow(NamedTuple):
@@ -110,26 +113,30 @@ class Reservations:
     def __init__(self) -> None:
         self._chains: dict[tuple[int, int], _Chain] = {}  # by account and feature index
         self._open_until_ns = 0  # no reservation expires later
-        self._blocks_swept_ns = 0
-        self._count = 0
-        self._extra_bytes = 0
-        self._sweep_at = (
-            _SWEEP_RESERVATIONS_MIN  # the number of reservations at which expired ones are dropped
-        )
+        self._bytes = 0  # of the reservations, without their chains
+        self._swept_ns = 0
+        self._sweep_bytes = _SWEEP_BYTES_MIN  # the `_bytes` at which expired reservations are dropped
         # The undo log: offset, account, feature index, key, and the former reservation or None.
         self._undo_log: deque[tuple[int, int, int, bytes, Reservation | None]] = deque()
 
     def __bool__(self) -> bool:
-        return self._count > 0
+        return self._bytes > 0
 
     @property
     def memory_bytes(self) -> int:
         """The approximate memory use of the reservations."""
-        return 600 * len(self._chains) + 380 * self._count + self._extra_bytes
+        return _CHAIN_BYTES * len(self._chains) + self._bytes
+
+    def largest(self, count: int) -> list[tuple[int, int]]:
+        """Return the accounts whose reservations take the most memory, each with those bytes."""
+        found = Counter[int]()
+        for (account, _), chain in self._chains.items():
+            found[account] += sum(one.memory_bytes for one in chain.by_key.values())
+        return found.most_common(count)
 
     def may_have_open(self, now_ns: int) -> bool:
         """Return False if it is certain that no account has an open reservation."""
-        return self._count > 0 and now_ns < self._open_until_ns
+        return self._bytes > 0 and now_ns < self._open_until_ns
 
     def total(self, account: int, feature_index: int, now_ns: int) -> int:
         """Return how much an account has reserved of a feature."""
@@ -186,13 +193,11 @@ class Reservations:
         if (former := chain.by_key.pop(key, None)) is not None:
             entries = chain.list_for(former)
             del entries[bisect_left(entries, (former.expires_ns, key))]
-            self._count -= 1
-            self._extra_bytes -= former.extra_bytes
+            self._bytes -= former.memory_bytes
         if held is not None:
             chain.by_key[key] = held
             insort(chain.list_for(held), (held.expires_ns, key, held))
-            self._count += 1
-            self._extra_bytes += held.extra_bytes
+            self._bytes += held.memory_bytes
             self._open_until_ns = max(self._open_until_ns, held.expires_ns)
         elif not chain.by_key:
             del self._chains[account, feature_index]
@@ -201,16 +206,13 @@ class Reservations:
         """Trim the undo log below `end_offset`, and occasionally drop expired reservations."""
         while self._undo_log and self._undo_log[0][0] < end_offset:
             self._undo_log.popleft()
-        if self._count >= self._sweep_at:
-            for entry in self._all_rows():
-                if entry.held.retained_until_ns <= append_ns:
-                    self._set_or_remove(entry.account, entry.feature_index, entry.key, None)
-            self._sweep_at = max(2 * self._count, _SWEEP_RESERVATIONS_MIN)
-        if append_ns - self._blocks_swept_ns >= _SWEEP_BLOCKS_NS:
-            self._blocks_swept_ns = append_ns
-            for (account, feature_index), chain in list(self._chains.items()):
-                for _, key, _ in chain.blocks[: _expired_count(chain.blocks, append_ns - _LATE_NS)]:
-                    self._set_or_remove(account, feature_index, key, None)
+        if self._bytes >= self._sweep_bytes or append_ns - self._swept_ns >= _SWEEP_NS:
+            for (account, feature_index), (_, blocks, others) in list(self._chains.items()):
+                expired = blocks[: _expired_count(blocks, append_ns - _LATE_NS)]
+                for _, key, held in expired + others[: _expired_count(others, append_ns)]:
+                    if held.retained_until_ns <= append_ns:
+                        self._set_or_remove(account, feature_index, key, None)
+            self._swept_ns, self._sweep_bytes = append_ns, max(2 * self._bytes, _SWEEP_BYTES_MIN)
 
     def roll_back(self, folded_offset: int) -> None:
         """Undo the changes of the records from an offset on."""

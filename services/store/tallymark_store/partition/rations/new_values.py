@@ -8,7 +8,7 @@ verdicts are in the log, so followers need none of this.
 from __future__ import annotations
 
 import hashlib
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -23,6 +23,7 @@ from tallymark_protocol.errors import Reason
 from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_store.fold import Fold, SchemaTable
 from tallymark_store.fold.metrics.dimensions import WIDTH
+from tallymark_store.ledger.storage.reservations import RESERVATION_BYTES
 from tallymark_store.partition.judged_state import JudgedState
 from tallymark_store.partition.prepared import Bytes, FoldItem, Ints, Words
 from tallymark_store.partition.rations import reserved_values
@@ -34,15 +35,23 @@ from tallymark_store.partition.rations.value_room import ValueRoom
 _VALUE_BYTES: Final = 96  # of a new value besides its text: its row, a combination, and their index entries
 
 
-class Admission(NamedTuple):
+class _Additions(NamedTuple):
     """What the events of a payload would add. Each array has an entry for each event."""
 
+    sizes: Ints  # in bytes
+    judged_sizes: Ints  # the part that the judge stores without the fold: counts of caps, and reservations
+    keys: Words  # a hash of what is new
+
+
+class Admission(NamedTuple):
+    """The decision on a payload. Each array has an entry for each event."""
+
     accounts: Accounts
-    sizes: Ints  # the bytes of the event's new values
-    cap_sizes: Ints  # the part of `sizes` for the counts of caps, which the judge stores without the fold
-    keys: Words  # a hash of the new values
+    values: _Additions  # what counts towards rations
+    growth: _Additions  # all that takes memory
     is_refused: Mask
     is_overdraft: Mask
+    is_from_reserve: Mask
 
 
 class _Unfolded(NamedTuple):
@@ -54,15 +63,43 @@ class _Unfolded(NamedTuple):
 
 
 def _stored_bytes(fold: Fold, judged: JudgedState) -> int:
-    caps = judged.ledger.caps
-    return fold.dimensions.memory_bytes + (0 if caps is None else caps.counts.memory_bytes)
+    ledger = judged.ledger
+    size = fold.dimensions.memory_bytes + fold.state.set_bytes() + ledger.reservations.memory_bytes
+    return size + (0 if ledger.caps is None else ledger.caps.counts.memory_bytes)
+
+
+def _deciding_events(accounts: Accounts, found: _Additions) -> tuple[Ints, Ints, Ints]:
+    """Return the deciding events in order, all events that add something, and the deciding event of each.
+
+    An account's first event with a value decides for its other events with that value.
+    """
+    rows = np.flatnonzero(found.sizes)
+    _, firsts, numbers = np.unique(found.keys[rows] ^ accounts[rows], return_index=True, return_inverse=True)
+    return rows[np.sort(firsts)], rows, rows[firsts[numbers]]
+
+
+def _stored_events(found: _Additions, record: FoldItem) -> Ints:
+    """Return the first accepted event with each addition."""
+    rows = np.flatnonzero(found.sizes)
+    if record.verdicts is not None:
+        rows = rows[record.verdicts[rows] == Reason.ACCEPTED]
+    return rows[np.unique(found.keys[rows], return_index=True)[1]]
+
+
+def _hash_of(data: bytes) -> int:
+    return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest())
 
 
 class NewValues:
-    """Admits the new values of one partition while this store leads it."""
+    """Admits the new values of one partition while this store leads it.
+
+    Attributes:
+        last_refusal: the account that was last refused a value before the store was full, and when; or None.
+    """
 
     def __init__(self, room: ValueRoom, catalog: MetricCatalog) -> None:
         self.room = room
+        self.last_refusal: tuple[int, int] | None = None
         self._catalog = catalog
         self._rated = RatedValues()
         self._unfolded: deque[_Unfolded] = deque()
@@ -118,77 +155,110 @@ class NewValues:
         if is_small and not reserves:
             return None
         append_ns = judged.stamp(now_ns)
-        sizes, cap_sizes, keys = self._find(fold, judged, payload, derived, append_ns, is_strict=False)
-        if room.large_accounts:
-            is_large = np.isin(account_numbers(data, columns), np.array(room.large_accounts, np.uint64))
-            if is_large.any():
-                strict = self._find(fold, judged, payload, derived, append_ns, is_strict=True)
-                sizes[is_large], cap_sizes[is_large], keys[is_large] = (one[is_large] for one in strict)
-        if not reserves and not sizes.any():
+        growth = self._find(fold, judged, payload, derived, append_ns, is_strict=True)
+        if growth.sizes.any():
+            values = self._find(fold, judged, payload, derived, append_ns, is_strict=False)
+        elif reserves:
+            values = _Additions(growth.sizes.copy(), growth.judged_sizes.copy(), growth.keys.copy())
+        else:
             return None
         self._follow_fold(fold, judged)
-        accounts = account_numbers(data, columns)
-        found = Admission(accounts, sizes, cap_sizes, keys, *np.zeros((2, len(sizes)), np.bool_))
-        if reserves:
-            self._add_reservations(found, fold, judged, payload)
+        masks = np.zeros((3, len(growth.sizes)), np.bool_)
+        found = Admission(account_numbers(data, columns), values, growth, *masks)
+        holds = self._add_reservations(found, fold, judged, payload) if reserves else {}
+        if self._unfolded:
+            unfolded = np.concatenate([one.keys for one in self._unfolded])
+            values.sizes[np.isin(values.keys, unfolded)] = growth.sizes[np.isin(growth.keys, unfolded)] = 0
+        self._ration_large_accounts(found, judged, holds, append_ns)
         self._refuse_beyond_rations(found, judged, append_ns)
         if not takes and ledger.features and found.is_refused.any():
             self._exempt_reserved_usage(found, judged, payload, append_ns)
         return found
 
     def charge(self, fold: Fold, judged: JudgedState, found: Admission, record: FoldItem) -> None:
-        """Count the new values of the events that the judge has accepted."""
-        rows = np.flatnonzero(found.sizes)
-        if record.verdicts is not None:
-            rows = rows[record.verdicts[rows] == Reason.ACCEPTED]
-        if len(rows):
-            keys, firsts = np.unique(found.keys[rows], return_index=True)
-            rows = rows[firsts]
-            self.room.charge(found.accounts[rows], found.sizes[rows], found.is_overdraft[rows])
-            size = int((found.sizes[rows] - found.cap_sizes[rows]).sum())
+        """Count what the events that the judge has accepted add."""
+        accounts, values, growth = found.accounts, found.values, found.growth
+        if len(charged := _stored_events(values, record)):
+            self.room.charge(
+                accounts[charged],
+                values.sizes[charged],
+                is_overdraft=found.is_overdraft[charged],
+                is_from_reserve=found.is_from_reserve[charged],
+            )
+        if len(rows := _stored_events(growth, record)):
+            self.room.holdings.add(accounts[rows], growth.sizes[rows])
+            size = int((growth.sizes[rows] - growth.judged_sizes[rows]).sum())
+            keys = np.concatenate((values.keys[charged], growth.keys[rows]))
             self._unfolded.append(_Unfolded(record.end_offset, keys, size))
             self._unfolded_bytes += size
             self._follow_fold(fold, judged)
 
     def _add_reservations(
         self, found: Admission, fold: Fold, judged: JudgedState, payload: tuple[Bytes, Ints, Ints]
-    ) -> None:
-        """Let each reservation ask for the room that its usage will need."""
+    ) -> dict[int, int]:
+        """Let each reservation ask for the room that its usage will need. Return their features by event."""
+        values, growth, holds = found.values, found.growth, {}
         for event, feature_index, hold in reserved_values.holds_in(judged.ledger, *payload):
-            account = int(found.accounts[event])
+            account, holds[event] = int(found.accounts[event]), feature_index
             draws = judged.ledger.features[feature_index].feature.draws
             metrics = [record for draw in draws if (record := self._catalog.get(draw.metric))]
-            values = reserved_values.unknown_values(
+            new = reserved_values.unknown_values(
                 fold, self._rated.of(judged.ledger, judged.schemas), judged.schemas, metrics, hold.properties
             )
-            found.sizes[event] = sum(len(value) + _VALUE_BYTES for value in values)
-            found.keys[event] = int.from_bytes(hashlib.blake2b(b"\0".join(values), digest_size=8).digest())
+            values.sizes[event] = sum(len(value) + _VALUE_BYTES for value in new)
+            values.keys[event] = _hash_of(b"\0".join(new))
+            own_bytes = RESERVATION_BYTES + sum(len(key + text) for key, text in hold.properties.items())
+            growth.sizes[event], growth.judged_sizes[event] = own_bytes + values.sizes[event], own_bytes
+            growth.keys[event] = _hash_of(b"%d" % (judged.end + event))  # each reservation is new
             found.is_refused[event] = self.room.overdraft_left(account) < 0
             if hold.properties == SHARE_PROPERTIES:  # local takes can pass a ration before their share ends
                 adds_values = any(map(reserved_values.free_dimensions, metrics))
                 if (adds_values and self.room.is_rationed) or not self.room.allows_shares(account):
                     found.is_refused[event] = True
+        return holds
+
+    def _ration_large_accounts(
+        self, found: Admission, judged: JudgedState, holds: dict[int, int], now_ns: int
+    ) -> None:
+        """Count all growth of a large account as new values, and bound its open reservations."""
+        deciding, rows, decided_by = _deciding_events(found.accounts, found.growth)
+        is_large = np.zeros_like(found.is_refused)
+        is_large[deciding] = self.room.of_large_accounts(
+            found.accounts[deciding], found.growth.sizes[deciding]
+        )
+        is_large[rows] = is_large[decided_by]
+        open_bytes = Counter[tuple[int, int]]()  # by account and feature
+        for event, feature_index in holds.items():
+            if is_large[event]:
+                is_large[event], chain = False, (int(found.accounts[event]), feature_index)
+                if chain not in open_bytes:
+                    open_bytes[chain] = sum(
+                        one.memory_bytes for one in judged.ledger.reservations.open(*chain, now_ns)
+                    )
+                open_bytes[chain] += int(found.growth.judged_sizes[event])
+                found.is_refused[event] |= open_bytes[chain] > self.room.reservations_bytes_max
+        for values, growth in zip(found.values, found.growth, strict=True):
+            values[is_large] = growth[is_large]
 
     def _refuse_beyond_rations(self, found: Admission, judged: JudgedState, now_ns: int) -> None:
-        accounts, sizes, _, keys, is_refused, _ = found
-        if self._unfolded:
-            sizes[np.isin(keys, np.concatenate([one.keys for one in self._unfolded]))] = 0
-        if not len(rows := np.flatnonzero(sizes)):
+        accounts, sizes = found.accounts, found.values.sizes
+        if not sizes.any():
             return
-        # An account's first event with a value decides for its other events with that value.
-        _, firsts, numbers = np.unique(keys[rows] ^ accounts[rows], return_index=True, return_inverse=True)
-        deciding = rows[np.sort(firsts)]
+        deciding, rows, decided_by = _deciding_events(accounts, found.values)
         fits = np.zeros(len(sizes), np.bool_)
         fits[deciding] = self.room.fitting(accounts[deciding], sizes[deciding])
         if len(beyond := deciding[~fits[deciding]]):
             paid = beyond[paying_mask(judged.ledger, accounts[beyond], now_ns)]
-            fits[paid] = self.room.fitting_reserve(accounts[paid], sizes[paid])
-        is_refused[rows] |= ~fits[rows[firsts[numbers]]]
+            fits[paid] = found.is_from_reserve[paid] = self.room.fitting_reserve(accounts[paid], sizes[paid])
+            if not self.room.refused and len(refused := beyond[~fits[beyond]]):
+                self.last_refusal = int(accounts[refused[0]]), now_ns
+        found.is_refused[rows] |= ~fits[decided_by]
 
     def _exempt_reserved_usage(
         self, found: Admission, judged: JudgedState, payload: tuple[Bytes, Ints, Ints], append_ns: int
     ) -> None:
-        ledger, (_, sizes, _, keys, is_refused, is_overdraft) = judged.ledger, found
+        ledger, (sizes, _, keys) = judged.ledger, found.values
+        is_refused, is_overdraft = found.is_refused, found.is_overdraft
         if ledger.reservations and not self.room.is_exhausted:
             is_overdraft |= reserved_values.events_of_shares(ledger, *payload, is_refused, append_ns)
         overdrawn: dict[int, int] = {}  # by account, the bytes of this payload's earlier settlements
@@ -209,8 +279,8 @@ class NewValues:
         append_ns: int,
         *,
         is_strict: bool,
-    ) -> tuple[Ints, Ints, Words]:
-        """Return an `Admission`'s `sizes`, `cap_sizes` and `keys`. `is_strict`: as for large accounts."""
+    ) -> _Additions:
+        """Return an `Admission`'s `values`, or with `is_strict` its `growth`. Reservations are left out."""
         (data, columns, slots), schemas, ledger = payload, judged.schemas, judged.ledger
         rated = self._rated.of(judged.ledger, schemas)
         self._refresh_slot_arrays(schemas)
@@ -230,7 +300,7 @@ class NewValues:
                 rated.arrays.native,
                 fold.state.arrays.native,
                 is_strict or Refused.COMBINATIONS in self.room.refused,
-                Refused.SET_VALUES in self.room.refused,
+                is_strict or Refused.SET_VALUES in self.room.refused,
                 _VALUE_BYTES,
                 found,
                 keys,
@@ -252,7 +322,7 @@ class NewValues:
             ledger.caps.add_uncounted_values(
                 data, columns, features, append_ns, cap_sizes, keys, with_short=is_strict
             )
-        return sizes + cap_sizes, cap_sizes, keys
+        return _Additions(sizes + cap_sizes, cap_sizes, keys)
 
     def _refresh_slot_arrays(self, schemas: SchemaTable) -> None:
         if self._changes == schemas.changes:

@@ -6,6 +6,10 @@ MB, and the next one 9.4 MB.
 
 Accounts that pay have the **reserve** beyond that room, and the same rule divides it (ADR 78).
 
+Counts of caps, combinations, values of sets and reservations aren't rationed, because they come and go. But
+once half of the reserve is gone, they are rationed for a **large** account: one that holds a twentieth of the
+limit.
+
 Reserved usage is stored in any case. Its memory beyond the ration is the account's **overdraft**,
 and an account with a large overdraft gets no further reservations.
 """
@@ -13,17 +17,15 @@ and an account with a large overdraft gets no further reservations.
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 from typing import Final
 
-import numpy as np
-
 from tallymark_store.partition.prepared import Ints
+from tallymark_store.partition.rations.account_bytes import AccountBytes, Holdings
 from tallymark_store.partition.rations.restrictions import NOTHING, Accounts, Mask, Refused
 
 _RATION_DIVISOR: Final = 16
 _OVERDRAFT_BYTES: Final = 64 * 1024  # of one account: some hundred short values
-_ACCOUNTS_MAX: Final = 16_384  # in each table; beyond that, the smaller half is forgotten
+_RESERVATIONS_BYTES_MIN: Final = 128 * 1024  # that a large account may have open: some hundred
 _PAYLOADS_PER_COUNT: Final = 256  # the large payloads that may arrive between two counts of the memory
 
 
@@ -32,29 +34,40 @@ class ValueRoom:
 
     Attributes:
         refused: what the store refuses of all accounts.
-        large_accounts: for these, each new count of a cap and each new combination is a new value.
+        holdings: what the largest accounts hold.
         unchecked_bytes: a payload with fewer bytes of properties is too small to matter, and isn't checked.
     """
 
     def __init__(self) -> None:
         self.refused = NOTHING
-        self.large_accounts: Sequence[int] = ()
+        self.holdings = Holdings()
         self.unchecked_bytes = sys.maxsize
         self._free_bytes = 0  # until the store is full
         self._rationed_bytes = 0  # the last part of the room
         self._reserve_left = self._reserve_bytes = 0  # until the reserve is gone, and its size
-        self._added: dict[int, int] = {}  # by account, the bytes of new values in checked payloads
-        self._overdrafts: dict[int, int] = {}  # by account, in bytes
+        self._large_bytes = sys.maxsize  # an account that holds so much is large
+        self._added = AccountBytes()  # new values in checked payloads
+        self._from_reserve = AccountBytes()  # those of them beyond the usual ration
+        self._overdrafts = AccountBytes()
 
     def update(
-        self, refused: Refused, *, free_bytes: int, rationed_bytes: int, reserve_bytes: int = 0
+        self,
+        refused: Refused,
+        *,
+        free_bytes: int,
+        rationed_bytes: int,
+        reserve_bytes: int = 0,
+        large_bytes: int = sys.maxsize,
     ) -> None:
         """Take over the result of a count of the store's memory. The reserve begins where the room ends."""
         self.refused, self._rationed_bytes = refused, rationed_bytes
-        self._free_bytes = free_bytes
+        self._free_bytes, self._large_bytes = free_bytes, large_bytes
         self._reserve_left, self._reserve_bytes = free_bytes + reserve_bytes, reserve_bytes
         self.shrink(0)
+        if not self.is_rationed:
+            self._from_reserve.clear()
         if self._free_bytes > 2 * rationed_bytes:
+            self._added.clear()
             self._overdrafts.clear()
 
     def shrink(self, size: int) -> None:
@@ -65,26 +78,32 @@ class ValueRoom:
 
     def fitting(self, accounts: Accounts, sizes: Ints) -> Mask:
         """Return a mask of the new values that their accounts may add, one after the other."""
-        return self._fitting(accounts, sizes, self._free_bytes, self._rationed_bytes)
+        return _fitting(self._added, accounts, sizes, self._free_bytes, self._rationed_bytes)
 
     def fitting_reserve(self, accounts: Accounts, sizes: Ints) -> Mask:
         """Return a mask of the new values that paying accounts may add beyond their usual rations."""
         left = min(self._reserve_left, self._reserve_bytes)
-        return self._fitting(accounts, sizes, left, left)
+        return _fitting(self._from_reserve, accounts, sizes, left, left)
 
-    def _fitting(self, accounts: Accounts, sizes: Ints, free: int, rationed: int) -> Mask:
-        distinct, numbers = np.unique(accounts, return_inverse=True)
-        added = np.array([self._added.get(account, 0) for account in distinct.tolist()], np.int64)
-        needed = (added[numbers] + _running_sums(numbers, sizes)) * _RATION_DIVISOR
-        is_unrationed = free - sizes.cumsum() >= rationed
-        may_fit = is_unrationed | (needed <= min(free, rationed))
-        fits: Mask = is_unrationed | (may_fit & (needed <= free - (sizes * may_fit).cumsum()))
-        return fits
+    def of_large_accounts(self, accounts: Accounts, sizes: Ints) -> Mask:
+        """Return a mask of the additions that a large account would make to the reserve's second half."""
+        found: Mask = self._reserve_left - sizes.cumsum() < self._reserve_bytes // 2
+        if found.any():
+            found &= self.holdings.held.after_each(accounts, sizes) >= self._large_bytes
+        return found
 
-    def charge(self, accounts: Accounts, sizes: Ints, is_overdraft: Mask) -> None:
+    @property
+    def reservations_bytes_max(self) -> int:
+        """The memory that a large account's open reservations of a feature may take."""
+        return max(
+            min(self._reserve_left, self._reserve_bytes // 2) // _RATION_DIVISOR, _RESERVATIONS_BYTES_MIN
+        )
+
+    def charge(self, accounts: Accounts, sizes: Ints, *, is_overdraft: Mask, is_from_reserve: Mask) -> None:
         """Count stored values towards their accounts' rations."""
-        _add_by_account(self._added, accounts, sizes)
-        _add_by_account(self._overdrafts, accounts[is_overdraft], sizes[is_overdraft])
+        self._added.add(accounts, sizes)
+        self._from_reserve.add(accounts[is_from_reserve], sizes[is_from_reserve])
+        self._overdrafts.add(accounts[is_overdraft], sizes[is_overdraft])
 
     @property
     def has_charges(self) -> bool:
@@ -103,26 +122,17 @@ class ValueRoom:
 
     def overdraft_left(self, account: int) -> int:
         """Return the bytes that an account may still overdraw. Below 0, it gets no reservation."""
-        return (0 if self.is_exhausted else _OVERDRAFT_BYTES) - self._overdrafts.get(account, 0)
+        return (0 if self.is_exhausted else _OVERDRAFT_BYTES) - self._overdrafts[account]
 
     def allows_shares(self, account: int) -> bool:
         """Return whether an account may take locally, where nobody checks the values before it is served."""
-        needed = self._added.get(account, 0) * _RATION_DIVISOR
+        needed = self._added[account] * _RATION_DIVISOR
         return not self.is_exhausted and needed <= max(self._free_bytes, 0)
 
 
-def _running_sums(groups: Ints, sizes: Ints) -> Ints:
-    """Return each size plus the earlier sizes of its group."""
-    order = groups.argsort(kind="stable")
-    sums, found = sizes[order].cumsum(), np.empty_like(sizes)
-    found[order] = sums - (sums - sizes[order])[groups[order].searchsorted(groups[order])]
-    return found
-
-
-def _add_by_account(table: dict[int, int], accounts: Accounts, sizes: Ints) -> None:
-    distinct, numbers = np.unique(accounts, return_inverse=True)
-    for account, size in zip(distinct.tolist(), np.bincount(numbers, sizes).tolist(), strict=True):
-        table[account] = table.get(account, 0) + int(size)
-    if len(table) > _ACCOUNTS_MAX:
-        for account in sorted(table, key=table.__getitem__)[: -_ACCOUNTS_MAX // 2]:
-            del table[account]
+def _fitting(added: AccountBytes, accounts: Accounts, sizes: Ints, free: int, rationed: int) -> Mask:
+    needed = added.after_each(accounts, sizes) * _RATION_DIVISOR
+    is_unrationed = free - sizes.cumsum() >= rationed
+    may_fit = is_unrationed | (needed <= min(free, rationed))
+    fits: Mask = is_unrationed | (may_fit & (needed <= free - (sizes * may_fit).cumsum()))
+    return fits
