@@ -52,7 +52,9 @@ class Entitlement(HasAmounts, frozen=True, kw_only=True):
     current day, month or year; a one-time grant has a single window.
     """
 
-    allowed: bool  # whether the grants, and the caps on the whole account, allow more now
+    # Whether the grants, and the caps on the whole account, allow more now. It is false for an erased
+    # account, and for a new one while the server's memory is full.
+    allowed: bool
     left: ScaledInt | None  # the remaining amount; None if unlimited
     used: ScaledInt  # the amount used from the active grants in their current windows
     held: ScaledInt  # what reservations hold of the active grants; not included in `left`

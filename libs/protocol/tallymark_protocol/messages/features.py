@@ -71,6 +71,7 @@ class EntitlementResult(Message, frozen=True):
     # `DebtStep`). None: the feature has never carried debt.
     debt_moves: dict[str, tuple[int, int]] | None = None
     decimals: int | None = None  # of the feature's amounts; None: unknown
+    is_account_refused: bool = False  # whether takes fail because it is erased, or new to a full store
 
 
 class _FeatureChange(Call, frozen=True):

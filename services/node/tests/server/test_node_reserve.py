@@ -282,3 +282,22 @@ async def test_the_log_warns_again_when_the_reserve_is_gone(site):
     await site.fill(0.92)
     await site.fill(1.12)
     assert ["refused, also for paying" in text for text in site.reports if "is full" in text] == [False, True]
+
+
+@pytest.mark.parametrize("stranger", ["newco", 9])
+async def test_an_entitlement_allows_no_account_whose_takes_are_refused(site, stranger):
+    """An application that checks first, and sends its events later, would serve such an account for free."""
+    client = site.client
+    await client.features.create(Feature("sso", [], Allowance(None)))
+    await client.take("gone", "tokens", 1, properties=KNOWN)
+    assert (await client.accounts.erase("gone", wait=60)).is_finished
+    accounts = ["acme", stranger, "gone"]
+    assert [(await client.entitlement(one, "ai")).allowed for one in accounts] == [True, True, False]
+    await site.fill(0.95)
+    assert [(await client.entitlement(one, "ai")).allowed for one in accounts] == [True, False, False]
+    found = await client.entitlements(stranger)
+    assert (found["ai"].allowed, found["sso"].allowed) == (False, True)
+    assert (await site.http(f"/v1/entitlements?account={stranger}&feature=ai"))["allowed"] is False
+    assert await site.reasons(Event(stranger, "tokens", 1, properties=KNOWN)) == [FULL]
+    await client.subscribe(stranger, "pro")
+    assert (await client.entitlement(stranger, "ai")).allowed

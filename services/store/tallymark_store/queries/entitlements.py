@@ -31,6 +31,9 @@ def entitlement_result(
     moved = changes_to_forward(ledger, account, feature_index)
     marks = ledger.marks.of(account)
     debt_moves = ledger.notes.debt_moves(account, feature_index).values()
+    is_refused = partition.judged.erased.offset_of(account) >= 0 or (
+        partition.restrictions is not None and partition.restrictions.is_new(account)
+    )
     return EntitlementResult(
         [
             GrantBalance(
@@ -64,6 +67,7 @@ def entitlement_result(
         debt_moves={one.name: (one.revision, one.amount) for one in debt_moves}
         if ledger.may_have_debt(feature_index)
         else None,
+        is_account_refused=bool(feature.draws) and is_refused,
     )
 
 

@@ -87,6 +87,10 @@ class Restrictions:
             self.admit(np.array(accounts, np.uint64))
         return self.has_reserve
 
+    def is_new(self, account: int) -> bool:
+        """Return whether an account's events would be refused because the account is new."""
+        return bool(self._new_account_mask(np.array([account], np.uint64))[0])
+
     def refuses_account(self, account: int) -> bool:
         """Return whether an account is refused as new. An account that isn't refused becomes known."""
         return bool(self._refused_account_mask(np.array([account], np.uint64))[0])
