@@ -301,3 +301,18 @@ async def test_an_entitlement_allows_no_account_whose_takes_are_refused(site, st
     assert await site.reasons(Event(stranger, "tokens", 1, properties=KNOWN)) == [FULL]
     await client.subscribe(stranger, "pro")
     assert (await client.entitlement(stranger, "ai")).allowed
+
+
+@pytest.mark.parametrize("account", ["newco", 9])
+async def test_a_contract_that_starts_next_month_makes_a_new_account(site, account):
+    """Its months are those of an account whose billing day was set beforehand."""
+    client, start = site.client, datetime(2041, 6, 15, tzinfo=UTC)
+    await client.accounts.set_billing("early", day=15, time_zone="UTC")
+    await client.subscribe("early", "pro", when=start)
+    await site.fill(0.95)
+    await client.subscribe(account, "pro", when=start, billing_day=15)
+    for day, left in (("2041-06-14", 1_000), ("2041-06-16", 5_000)):
+        await client.advance_clock(to=day)
+        ours, early = [await client.entitlement(one, "ai") for one in (account, "early")]
+        assert (ours.allowed, ours.left, ours.resets_at) == (True, left, early.resets_at)
+    assert ours.resets_at == datetime(2041, 7, 15, tzinfo=UTC)

@@ -77,10 +77,11 @@ def subscribe_outcome(
 
     if not billings:
         sets_billing_day = has_changed
-        if sets_billing_day and isinstance(call.when, int) and start_ns > schedule.now_ns:
+        is_ahead = isinstance(call.when, int) and start_ns > schedule.now_ns
+        if sets_billing_day and is_ahead and call.billing_day is None:
             raise InvalidRequestError(
-                "the account has no billing day, which a subscription in the future can't set: set the "
-                "billing day first"
+                "the account has no billing day, and a subscription in the future doesn't choose one: pass "
+                "billing_day, or set the billing day first"
             )
     elif restarts:
         sets_billing_day = not anchor_ns or (
