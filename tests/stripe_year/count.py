@@ -6,7 +6,7 @@ The count knows only Stripe's periods and payments, the price list and the usage
 - Each of Stripe's periods has one allowance. A change of plan or seats inside the period changes its size,
   and keeps its usage.
 - A first period that ends at a chosen anchor has the fraction of the allowance that its time is of a whole
-  period. A change inside it adds the difference for the time that is left. Both are rounded down.
+  period. A change inside it adds the difference for the time that is left. Their sum is rounded down.
 - A subscription that is resumed within its paused period goes on with that period's allowance.
 - Usage beyond the allowance draws on credit packs. The rest is due if the plan has a metered price for it,
   and the period is no trial.
@@ -34,6 +34,8 @@ import itertools
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
+from fractions import Fraction
+from math import floor
 from typing import NamedTuple
 
 from tallymark_node.stand_in.cycles import renewal_before
@@ -65,7 +67,7 @@ class State(NamedTuple):
     period: Period
     period_end_s: int
     metered_item: str  # its id; "" for none
-    amounts: dict[str, int]  # the allowances, by feature
+    amounts: dict[str, Fraction]  # the allowances before they are rounded, by feature
     window: Period  # the period in which these allowances began
     whole_s: int  # the length of a whole period
 
@@ -74,7 +76,7 @@ class State(NamedTuple):
         return offer.amounts[feature] * (self.seats if offer.per_seat else 1)
 
     def allowance(self, feature: str) -> int:
-        return self.amounts[feature] * (self.status in _ENTITLING)
+        return floor(self.amounts[feature]) * (self.status in _ENTITLING)
 
     def bills(self, feature: str) -> bool:
         return OFFERS[self.plan].metered == feature and self.status in {"active", "past_due"}
@@ -163,8 +165,8 @@ class Count:
         states.append(state._replace(amounts=amounts, window=earlier[0].window if earlier else window))
         return states[-1]
 
-    def _amount(self, feature: str, state: State, earlier: list[State], *, is_first: bool) -> int:
-        """Return an allowance, given the earlier states of its period."""
+    def _amount(self, feature: str, state: State, earlier: list[State], *, is_first: bool) -> Fraction:
+        """Return an allowance before it is rounded, given the earlier states of its period."""
         if state.status == "trialing":
             first = earlier[0] if earlier and self._is_safe else state
             return min(state.whole(feature), first.whole(feature))
@@ -173,9 +175,9 @@ class Count:
         had, had_whole = (earlier[-1].amounts[feature], earlier[-1].whole(feature)) if earlier else (0, 0)
         if earlier and earlier[-1].period != state.period:  # Stripe has credited the time from a pause on
             paused_s = self._states[PRODUCTS[feature]][-1].time_s
-            had, had_whole = had + -had_whole * (state.period_end_s - paused_s) // state.whole_s, 0
+            had, had_whole = had - had_whole * Fraction(state.period_end_s - paused_s, state.whole_s), 0
         left_s = state.period_end_s - (state.time_s if earlier else state.period.start_s)
-        return max(had + (state.whole(feature) - had_whole) * left_s // state.whole_s, 0)
+        return max(had + (state.whole(feature) - had_whole) * Fraction(left_s, state.whole_s), 0)
 
     def served(self, feature: str) -> int:
         """Return all usage of a feature."""

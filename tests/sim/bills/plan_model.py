@@ -7,6 +7,7 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from fractions import Fraction
 from math import floor
 
 from .calendars import FIRST, NEVER, Anchor
@@ -27,7 +28,7 @@ class _Bought:
     """What an account has paid for in a window."""
 
     phase: Phase  # of the last change
-    amount: int
+    amount: Fraction
     ended: dt.datetime | None = None  # when the account lost the allowance
 
 
@@ -99,8 +100,8 @@ class Pool:
         elif self._trial_given is None and amount is not None and _amount(before.trial) is None:
             self._trial_given = self._default_at(phase.starts)
 
-    def _amount_after(self, had: _Bought | None, phase: Phase) -> int:
-        """Return the own amount of the running window after a phase has begun."""
+    def _amount_after(self, had: _Bought | None, phase: Phase) -> Fraction:
+        """Return the own amount of the running window after a phase has begun, without rounding."""
         window, terms, payment = phase.window, phase.paid, phase.payment
         goes_on = had is not None and not had.ended
         whole = had.phase.paid.amount if goes_on else 0 if terms.anchor else self._default_at(phase.starts)
@@ -115,11 +116,11 @@ class Pool:
             own = whole = 0
             if (last := self._paid) and window.starts < payment.paused:
                 own = self._own if last.window is window else last.paid.amount
-                own = max(own + floor(-last.paid.amount * payment.fraction(payment.paused)), 0)
+                own = max(own - last.paid.amount * payment.fraction(payment.paused), 0)
         elif had and had.ended and window.starts < had.ended and had.phase.paid.anchor == terms.anchor:
             # The usage before the gap stays, and so does the amount that was paid for.
-            own = max(had.amount + floor((whole - had.phase.paid.amount) * payment.fraction(had.ended)), 0)
-        return max(own + floor((terms.amount - whole) * payment.fraction(phase.starts)), 0)
+            own = max(had.amount + (whole - had.phase.paid.amount) * payment.fraction(had.ended), 0)
+        return max(own + (terms.amount - whole) * payment.fraction(phase.starts), 0)
 
     def _enter(self, phase: Phase, before: Phase) -> None:
         last, window = self._paid, phase.window
@@ -156,7 +157,7 @@ class Pool:
         """
         months, most = phase.paid.rollover
         aged = is_whole * phase.paid.version.length
-        units = sorted([*(left - aged for left in self._carried), *[months] * self._own])
+        units = sorted([*(left - aged for left in self._carried), *[months] * floor(self._own)])
         excess = max(len(units) - most, 0) if months else 0
         return [*[0] * excess, *units[excess:]][self._used :]
 

@@ -23,6 +23,7 @@ def prorating(code, allowance, **more):
 
 PRO, ULTRA = prorating("pro", Allowance(600)), prorating("ultra", Allowance(6_000))
 TEAM = prorating("team", Allowance(720, per_seat=True, rollover=Rollover(months=3)))
+CREW = prorating("crew", Allowance(10, per_seat=True))
 EXTRA = prorating("extra", Allowance(300), kind="add_on")
 
 
@@ -188,6 +189,40 @@ async def test_amounts_that_an_earlier_version_has_prorated_go_on(business, monk
         assert await shop.left("acme") == 499
         await shop.change_subscription("acme", "seats", quantity=3, when=at("04-21"), first_month="prorated")
         assert await shop.left("acme") == 599
+
+
+async def add_a_seat_each_day(shop, days, *, seats):
+    for quantity, day in enumerate(days, seats + 1):
+        await shop.change_subscription("acme", "crew", quantity=quantity, when=at(f"04-{day:02}"))
+
+
+async def test_seats_that_are_added_one_by_one_lose_nothing_to_rounding(business):
+    """Acme pays for 29 + 28 + ... + 10 days of a seat, which are 13 whole months."""
+    async with business("04-25", CREW) as shop:
+        await begin(shop, "acme", "crew")
+        await add_a_seat_each_day(shop, range(2, 22), seats=1)
+        assert await shop.left("acme") == 10 + 130
+        assert await served(shop, "acme", 15) == 140
+
+
+@pytest.mark.long
+async def test_changes_that_an_earlier_version_has_rounded_stay_so(business, monkeypatch):
+    """29 and 28 days bring 9 each. After the upgrade, 8 and 7 days bring 5 together."""
+    with monkeypatch.context() as earlier:
+        earlier.setattr(fitness, "RULES_VERSION", rules.V15_EXACT_PRORATION - 1)
+        async with business("04-22", CREW) as shop:
+            await begin(shop, "acme", "crew")
+            await add_a_seat_each_day(shop, [2, 3], seats=1)
+            assert await shop.left("acme") == 28
+    async with business("04-22") as shop:
+        await shop.subscribe("other", "crew")  # raises the rules
+        await shop.use("acme", 1, "04-02")
+        assert await shop.left("acme") == 27
+        await shop.move_to("04-25")
+        await add_a_seat_each_day(shop, [23, 24], seats=3)
+        assert await shop.left("acme") == 32
+    async with business("04-22") as shop:
+        assert await shop.left("acme") == 32
 
 
 async def test_customers_at_stripe_get_what_they_pay_for(tmp_path, monkeypatch):

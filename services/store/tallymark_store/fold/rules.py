@@ -51,6 +51,7 @@ Every log begins with version 1. Each later version applies from its first offse
   (`ledger.caps.shared_counts`).
   An erased dimension value is never found again, and values may move to a file (ADR 77).
   A NAMES record may have the times of finished erasures (ADR 79).
+  Prorated changes add up before their sum is rounded (`ledger.rules.prorated_grants`).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts
 get names and positions that no alert in the lost part had. After a backup is restored, the periods that were
@@ -122,6 +123,7 @@ V15_TAKEOVERS: Final = 15
 V15_DIMENSION_FILES: Final = 15  # also erased values without a text
 V15_FILED_ERASURES: Final = 15
 V15_ERASED_SETS: Final = 15  # the entries of erased accounts' sets are no part of the state
+V15_EXACT_PRORATION: Final = 15
 V15_LONG_CAP_WINDOWS: Final = 15  # counts follow a month that a new anchor or zone has made longer
 VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
@@ -211,6 +213,8 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     # The append time and the offset of the record that begins version 14, if the log could have caps by then.
     budgets_ns: int = 0
     budgets_offset: int = 0
+    # The append time of the record that begins version 15, if the log had version 14 by then.
+    exact_proration_ns: int = 0
     horizons: Horizons = NO_HORIZONS  # the horizons that apply to reads; they never move back
     announced: Horizons = NO_HORIZONS  # the horizons that apply to changes; never before `horizons`
     announced_ns: int = 0  # the append time of the last announcement
@@ -262,6 +266,8 @@ class LogRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
             changes["terms_ns"] = append_ns if self.version >= V4_FEATURES else 0
         if V12_PLANS_AND_BILLS <= self.version < V14_BUDGETS <= version:
             changes |= {"budgets_ns": append_ns, "budgets_offset": offset}
+        if V14_PRORATED_WINDOWS <= self.version < V15_EXACT_PRORATION <= version:
+            changes["exact_proration_ns"] = append_ns
         if version >= V13_UNCOUNTED_ENTRIES:
             changes["uncounted_from"] = min(self.uncounted_from, offset + 1)
         return msgspec.structs.replace(self, version=version, **changes)

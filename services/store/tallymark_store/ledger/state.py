@@ -103,6 +103,7 @@ class LedgerState:
         self.needs_alert_check = False
         self.terms_ns = NEVER
         self.prorates_by_windows = False  # whether the log has reached rules version 14
+        self.exact_proration_ns = NEVER  # as in `ProrationContext`
         self.has_long_cap_windows = False  # whether the log has reached rules version 15
         self._salt = salt
         self._has_v13_rules = False  # whether the log has reached rules version 13
@@ -357,6 +358,7 @@ class LedgerState:
                     self.windows(account, feature_index).plan_window,
                     (self.billings.months_of(account).billings, record.zone),
                     partial(self._default_before, account, feature_index, [*found.values()]),
+                    self.exact_proration_ns,
                 )
                 found |= prorated_grants(
                     [one for one in found.values() if one.group == group], timeline, context

@@ -6,6 +6,7 @@ They are computed from the timeline alone, without knowing the windows or the ac
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import floor
 
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
@@ -56,7 +57,7 @@ def prorated_amounts(
         base = had.prorated if had is not None and previous.start_ns >= window.start_ns else None
         if prorates:
             paid = paid_time_of(earlier, phase, periods[length], length)
-            more = paid.part_of(gets.amount - former, phase.start_ns)
+            more = floor(paid.part_of(gets.amount - former, phase.start_ns))
             found[uid] = min(max((former if base is None else base) + more, 0), limits.VALUE_MAX)
         elif base is not None and gets.amount == former:
             found[uid] = base

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
+from fractions import Fraction
 from operator import attrgetter
 from typing import Annotated, Final, NamedTuple
 
@@ -29,9 +30,9 @@ class PaidTime(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return whether a change at `time_ns` pays for a whole allowance."""
         return self.end_ns - time_ns >= self.length_ns
 
-    def part_of(self, amount: int, time_ns: int) -> int:
-        """Return the part of an amount that a change at `time_ns` pays for, rounded down."""
-        return amount * min(self.end_ns - time_ns, self.length_ns) // self.length_ns
+    def part_of(self, amount: int, time_ns: int) -> Fraction:
+        """Return the part of an amount that a change at `time_ns` pays for."""
+        return Fraction(amount * min(self.end_ns - time_ns, self.length_ns), self.length_ns)
 
 
 class Proration(msgspec.Struct, frozen=True, array_like=True, gc=False):

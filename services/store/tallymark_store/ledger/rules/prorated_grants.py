@@ -1,7 +1,8 @@
 """Gives the steps of plan grants their prorated amounts. Pure.
 
 A window keeps its former amount, and gets the difference to the new allowance in proportion to the time that
-the change pays for, rounded down. From 20 to 200 a month, on the last of 30 days: 20 + 180 / 30 = 26.
+the change pays for. From 20 to 200 a month, on the last of 30 days: 20 + 180 / 30 = 26. Only the sum of all
+changes is rounded down, so seats that are added one by one lose nothing.
 
 A call can prorate a monthly allowance, and a yearly allowance in a yearly term. A plan with
 `on_upgrade="prorated"` makes all its allowances follow the payment:
@@ -16,7 +17,9 @@ A call can prorate a monthly allowance, and a yearly allowance in a yearly term.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from fractions import Fraction
 from itertools import groupby
+from math import floor
 from typing import NamedTuple
 
 from tallymark_protocol import limits
@@ -48,6 +51,7 @@ class ProrationContext(NamedTuple):
     calendar: object  # differs if `window_at` may return other windows for the same grant
     # Returns the default allowance at an instant, unless a plan or a grant had replaced it just before.
     default_at: Callable[[int], Included | None]
+    exact_from_ns: int  # when rules version 15 began: each earlier change is rounded down by itself
 
 
 class _Amounts(NamedTuple):
@@ -55,13 +59,13 @@ class _Amounts(NamedTuple):
 
     whole: int
     changed_ns: int
-    first: int  # of the window that contains `changed_ns`
+    first: Fraction | int  # of the window that contains `changed_ns`
     until_ns: int = TIME_END_NS  # from when all amounts are whole
-    last: int | None = None  # of the window in which `until_ns` falls, if that is a later window
+    last: Fraction | int | None = None  # of the window in which `until_ns` falls, if that is a later window
     anchor_ns: int = 0  # of the subscription
     ended_ns: int = 0  # when the subscription lost the allowance; 0: it still has the allowance
 
-    def at(self, window: Period, time_ns: int) -> int:
+    def at(self, window: Period, time_ns: int) -> Fraction | int:
         """Return the amount at `time_ns` of the window that contains this instant."""
         if time_ns >= self.until_ns:
             return self.whole
@@ -121,7 +125,7 @@ def _paid_grants(
 ) -> Iterator[PlanGrant]:
     """Yield the paid grants of one window length, prorated from `since_ns` on."""
     windows = [one._replace(steps=[], expires_ns=0, lost_ns=0, is_suspended=False) for one in grants]
-    first = _ProratedSoFar((windows, since_ns, context.is_metered, context.calendar))
+    first = _ProratedSoFar((windows, since_ns, context.is_metered, context.calendar, context.exact_from_ns))
 
     def advance(before: _ProratedSoFar, start: int, end: int) -> _ProratedSoFar:
         return _prorated_after(before, grants, timeline[start:end], since_ns, context)
@@ -202,8 +206,8 @@ def _after_change(
     elif had is None or had.ended_ns:
         had = _before_start(had, phase, grant, window, paid, context)
 
-    def amount_of(former: _Amounts, one: Period) -> int:
-        more = _part_of(gets.amount - former.whole, gets.every, one, paid, now_ns)
+    def amount_of(former: _Amounts, one: Period) -> Fraction | int:
+        more = _rounded(_part_of(gets.amount - former.whole, gets.every, one, paid, now_ns), phase, context)
         return min(max(former.at(one, max(now_ns, one.start_ns)) + more, 0), limits.VALUE_MAX)
 
     if resets_with_term:
@@ -249,14 +253,18 @@ def _before_start(
     if replaces_default(grant.every) and not phase.anchor_ns and not is_resumed:
         default = context.default_at(phase.start_ns)
         whole = default.amount if default and default.every == every and default.amount != UNLIMITED else 0
-    first = whole
+    first: Fraction | int = whole
     if ended and (is_resumed or ended.anchor_ns == phase.anchor_ns) and window.start_ns < ended.ended_ns:
         first = ended.at(window, ended.ended_ns - 1)
-        first += _part_of(whole - ended.whole, every, window, paid, ended.ended_ns)
+        first += _rounded(_part_of(whole - ended.whole, every, window, paid, ended.ended_ns), phase, context)
     return _Amounts(whole, phase.start_ns, max(first, 0))
 
 
-def _part_of(difference: int, every: Every | None, window: Period, paid: PaidTime, time_ns: int) -> int:
+def _rounded(part: Fraction, phase: Phase, context: ProrationContext) -> Fraction | int:
+    return part if phase.start_ns >= context.exact_from_ns else floor(part)
+
+
+def _part_of(difference: int, every: Every | None, window: Period, paid: PaidTime, time_ns: int) -> Fraction:
     """Return the part of a difference between two allowances that a change at `time_ns` adds to a window."""
     if every != "day":
         return paid.part_of(difference, time_ns)
@@ -275,7 +283,7 @@ def _prorated_steps(
     if amounts.until_ns < TIME_END_NS:
         instants |= {context.window_at(grant, amounts.until_ns - 1).start_ns, amounts.until_ns}
     for time_ns in sorted(one for one in instants if step.start_ns <= one < end_ns):
-        amount = amounts.at(context.window_at(grant, time_ns), time_ns)
+        amount = floor(amounts.at(context.window_at(grant, time_ns), time_ns))
         yield step._replace(start_ns=time_ns, first_amount=None if amount == amounts.whole else amount)
 
 
