@@ -127,7 +127,11 @@ async def test_a_snapshot_that_ran_on_alone_gives_exactly_its_own_events(tmp_pat
                 [Event("acme", "calls", 1_000, properties={"pad": f"{n:0900}"}) for n in numbers]
             )
         if case == "archived":
-            await until(lambda: not server.copier._feed.has([200, 200]))
+            async with asyncio.timeout(30):
+                while server.copier._feed.has([200, 200]):
+                    # The backup may have kept the log at the last checkpoint, and no event brings another.
+                    await server.node._store.checkpointer.take()
+                    await asyncio.sleep(0.005)
     if case == "expired":
         bucket.delete(increments.name_of(noted))
     said = await refusal(copy, bucket)
