@@ -131,7 +131,7 @@ def project(tmp_path):
         ".gitignore": "/var/\n__pycache__/\n",
         "Makefile": MAKEFILE,
         "pytest.ini": "[pytest]\nfilterwarnings = error\naddopts = -p no:schemathesis -p no:asyncio\n",
-        "conftest.py": "pytest_plugins = ['tests.plugins.tiers', 'tests.plugins.durations']",
+        "conftest.py": "pytest_plugins = [f'tests.plugins.{n}' for n in ('tiers', 'durations', 'repeating')]",
         "prices.py": "PRICE = 1\n",
         "test_prices.py": TEST,
         "test_slow.py": "import prices\ndef test_slow(): assert False",
@@ -231,7 +231,7 @@ def test_a_failure_counts_though_another_test_lasts_until_the_deadline(project):
     (project / "tests/durations.txt").write_text("test_other.py quick 0.1\ntest_prices.py quick 0.1\n")
     status, output = python(project, "tests.changed", "--minutes=0.3")
     assert status == 1, output
-    assert "FAILED test_prices.py::test_fails" in output
+    assert "failed: test_prices.py::test_fails" in output  # pytest may be killed before its summary
 
 
 def test_a_failure_stops_the_other_workers_after_their_running_test(project):
