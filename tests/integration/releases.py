@@ -21,13 +21,15 @@ ROOT = Path(__file__).parents[2]
 FORMATS = {"d570e86": 14, "d807c8b": 13, "09f8bc5": 12, "9ef5689": 11, "f14e689": 5, "b82e97c": 1}
 LAST, *EARLIER = FORMATS
 PYTHON = "3.11"  # which every release supports; uv downloads it if the machine has none
+# What programs in the tests need beside a release's SDK, as that release has pinned it.
+_LIBRARIES = {"d807c8b": ["openai==3.76.1"]}
 
 
 def command_of(commit: str) -> Path:
     """Return the `tallymark` command of a release, with its `python` beside it. Install it if needed."""
     environment = (ROOT / ".tools" / "releases" / commit).resolve()
     environment.parent.mkdir(parents=True, exist_ok=True)
-    stamp = environment / f"installed-{PYTHON}"
+    stamp = environment / "-".join(["installed", PYTHON, *_LIBRARIES.get(commit, [])])
     with environment.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not stamp.exists():
@@ -42,7 +44,8 @@ def _install(commit: str, environment: Path) -> None:
     with tempfile.TemporaryDirectory() as source:
         archive = subprocess.check_output(["git", "-C", ROOT, "archive", commit])
         subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
-        subprocess.run([*uv, "pip", "install", "--python", environment, f"{source}[server]"], check=True)
+        packages = f"{source}[server]", *_LIBRARIES.get(commit, [])
+        subprocess.run([*uv, "pip", "install", "--python", environment, *packages], check=True)
 
 
 def contents(folder: Path) -> dict[Path, bytes | None]:
