@@ -146,8 +146,7 @@ class Crew:
             )
         async with asyncio.timeout(START_SECONDS_MAX):
             member = Member(process, *await met)
-        server.close()
-        await server.wait_closed()
+        server.close()  # `wait_closed` would wait for the member's connection
         self.members.append(member)
         return member
 
