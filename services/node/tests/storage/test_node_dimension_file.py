@@ -120,6 +120,7 @@ async def test_a_changed_bit_under_a_running_server_costs_one_members_events(sho
 async def test_a_running_server_writes_a_deleted_file_again(shop):
     file_of(shop).unlink()
     await shop.send(Event("acme", "calls", 1))
+    await shop.node._store.store.wait_applied(shop.partition)  # or else no checkpoint is due
     with pytest.raises(TallymarkError, match="missing"):
         await shop.node._store.verifier.verify(shop.partition, shop.partition.fold.dimensions.file.name)
     await shop.node._store.checkpointer.take()
