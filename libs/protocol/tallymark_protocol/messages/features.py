@@ -61,7 +61,9 @@ class EntitlementResult(Message, frozen=True):
     now_ns: int
     partition: int
     held: int = 0  # the amount that reservations hold of the grants in force
-    full_caps: list[str] = []  # `Cap.counts` of the caps on the whole account that are used up
+    # `Cap.counts` of the caps on the whole account that are used up. It has "usage" too if takes fail because
+    # the account is erased, or new to a full store.
+    full_caps: list[str] = []
     outlasting: int = 0  # the further amount that reservations hold of windows or grants that have ended
     estimate: PaceEstimate | None = None
     name: str = ""  # of the feature
@@ -71,7 +73,6 @@ class EntitlementResult(Message, frozen=True):
     # `DebtStep`). None: the feature has never carried debt.
     debt_moves: dict[str, tuple[int, int]] | None = None
     decimals: int | None = None  # of the feature's amounts; None: unknown
-    is_account_refused: bool = False  # whether takes fail because it is erased, or new to a full store
 
 
 class _FeatureChange(Call, frozen=True):

@@ -45,7 +45,7 @@ def sums_of(found: EntitlementResult) -> BalanceSums:
     has_left = is_unlimited or not has_overage_max or unused + max(overage_max - overage, 0) > found.held
     is_capped = "usage" in found.full_caps or ("overage" in found.full_caps and left == 0)
     return BalanceSums(
-        bool(in_force) and has_left and not is_capped and not found.is_account_refused,
+        bool(in_force) and has_left and not is_capped,
         None if is_unlimited else amount,
         left,
         used,

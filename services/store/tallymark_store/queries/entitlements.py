@@ -58,7 +58,7 @@ def entitlement_result(
         now_ns,
         partition.partition,
         reserved - spanning,
-        full_caps(ledger, account, feature_index, now_ns),
+        ["usage"] if is_refused and feature.draws else full_caps(ledger, account, feature_index, now_ns),
         spanning,
         None if estimator is None else estimator.estimate(account, balances, in_force, now_ns),
         feature.name,
@@ -67,7 +67,6 @@ def entitlement_result(
         debt_moves={one.name: (one.revision, one.amount) for one in debt_moves}
         if ledger.may_have_debt(feature_index)
         else None,
-        is_account_refused=bool(feature.draws) and is_refused,
     )
 
 
