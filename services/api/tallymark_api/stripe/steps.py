@@ -169,7 +169,7 @@ def plan_prorates(terms: Terms, rules: Rules) -> bool:
 def _restarts(had: Terms, wanted: Terms, time_s: int) -> bool:
     """Return whether a period that was just paid for cuts the running period short.
 
-    A first payment may take a day.
+    A first payment may take a day. Stripe ends a period with a pause, but the account's months run on.
     """
     if not had.item or not wanted.item or not wanted.cycle or wanted.cycle.is_like(had.cycle):
         return False
@@ -177,7 +177,8 @@ def _restarts(had: Terms, wanted: Terms, time_s: int) -> bool:
         return True
     start_s = wanted.item.current_period_start
     is_inside = had.item.current_period_start <= start_s < had.item.current_period_end
-    return is_inside and time_s - start_s <= DAY_S
+    is_reset_after_pause = had.is_paused and wanted.cycle.anchor_s == start_s
+    return (is_inside or is_reset_after_pause) and time_s - start_s <= DAY_S
 
 
 def _returns_refilled(had: Terms, wanted: Terms, time_s: int) -> bool:

@@ -263,3 +263,29 @@ async def test_customers_at_stripe_get_what_they_pay_for(tmp_path, monkeypatch):
         await site.move("05-10 16:00")
         assert (await site.deliver(), await site.left(), await site.left("away")) == ([], 600, 6_000)
         assert await site.left("crew") == pytest.approx(720 + 720 + 99, abs=1)  # the clock runs meanwhile
+
+
+async def test_a_resumption_that_resets_the_anchor_at_stripe_starts_a_new_period(tmp_path, monkeypatch):
+    """Also within three days of a renewal, where a new anchor alone would lengthen the running period."""
+    async with stripe_site.running(tmp_path, monkeypatch) as site:
+        await site.client.plans.create(replace(PRO, stripe_prices=["price_pro"]))
+        stripe, late = site.stripe, await site.subscribe({"price_pro": 1}, "late")
+        soon = await site.subscribe({"price_small": 1}, "soon")
+        await site.use(900, "soon")
+        await site.move("03-11 14:00")
+        for one in (soon, late):
+            stripe.pause(one)
+        await site.move("03-12 14:00")
+        stripe.resume(soon, restarts=True)
+        assert (await site.deliver(), await site.left("soon")) == ([], 1_000)
+
+        await site.move("04-11 14:00")
+        stripe.resume(late, restarts=True)
+        assert (await site.deliver(), await site.left("late")) == ([], 600)
+        await site.move("04-20 14:00")
+        stripe.pause(late)
+        await site.move("04-30 13:00")
+        stripe.resume(late, restarts=False)
+        assert (await site.deliver(), await site.left("late")) == ([], 400)  # 20 of 30 days are paid
+        period = (await site.client.bill("late")).period
+        assert [f"{one:%m-%d %H:%M}" for one in (period.start, period.end)] == ["04-11 14:00", "05-11 14:00"]
