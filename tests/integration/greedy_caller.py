@@ -196,6 +196,7 @@ def greeds(credential):
         "WebSocket connections": lambda: over_websocket(MANY),
         "WebSocket messages": lambda: over_websocket(1_500, rest=messages(bytes(2**20))[:-1]),
         "WebSocket pings": lambda: over_websocket(300, forever(messages(b"?", Opcode.PING) * 16_000)),
+        "WebSocket calls": lambda: over_websocket(4, in_messages(calls(MetricList(), 20_000))),
         "WebSocket unread responses": lambda: over_websocket(
             1_000, in_messages(calls(MetricList(), 256)), reads=False
         ),

@@ -72,12 +72,15 @@ class WebSocket(asyncio.Protocol, asyncio.Transport):
             elif frame.opcode is Opcode.TEXT:
                 codec.fail(CloseCode.UNSUPPORTED_DATA, "send binary messages")
                 break
-        if payloads:
-            self._carried.data_received(b"".join(payloads))
-        if codec.state is not _OPEN:
-            self.close()
-        elif len(payloads) < len(frames):  # a ping needs its pong
+        if codec.state is _OPEN and len(payloads) < len(frames):  # a ping needs its pong
             self._flush()
+        self._pass_on(b"".join(payloads))
+
+    def _pass_on(self, data: bytes) -> None:
+        if data:
+            self._carried.data_received(data)
+        if self._codec.state is not _OPEN:
+            self.close()
 
     def pause_writing(self) -> None:
         """Tell the carried protocol that the peer reads too slowly."""

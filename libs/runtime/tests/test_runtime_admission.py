@@ -4,11 +4,13 @@ time.
 
 import asyncio
 import contextlib
+import random
 import ssl
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from websockets.frames import Frame, Opcode
 
 from tallymark_framing.addresses import split_address
 from tallymark_protocol.errors import BackpressureError
@@ -24,6 +26,7 @@ from tallymark_runtime.admission.fair_semaphore import FairSemaphore
 from tallymark_runtime.admission.listener import Listener
 from tallymark_runtime.admission.quotas import Quota
 from tallymark_runtime.admission.time_slices import SLICE_S
+from tallymark_runtime.http.websocket import ServedWebSocket
 
 SHOP, CRON = CallerId(CallerKind.KEY, b"shop"), CallerId(CallerKind.KEY, b"cron")
 ACME, GLOBEX = CallerId(CallerKind.TOKEN, 1), CallerId(CallerKind.TOKEN, 2)
@@ -139,6 +142,9 @@ class Socket(asyncio.Transport):
 
     def resume_reading(self):
         self.reads = True
+
+    def write(self, data):
+        pass
 
     def get_write_buffer_size(self):
         return self.unread_bytes
@@ -391,3 +397,47 @@ async def test_a_keys_last_bytes_are_delivered_before_tls_closes_its_connection(
     assert client.received == b""
     assert not client.connection.eof_received()
     assert client.received == b"event"
+
+
+class Carried(asyncio.Protocol):
+    """What a WebSocket carries. Each read costs a whole time slice."""
+
+    def __init__(self, client):
+        self.reads = []
+        self._connection = client.connection
+        ServedWebSocket(client.connection, self)
+
+    def data_received(self, data):
+        self.reads.append(data)
+        self._connection.charge(KEY_SLICE_S)
+
+
+def message(data, opcode=Opcode.BINARY):
+    return Frame(opcode, data).serialize(mask=True)
+
+
+@pytest.mark.parametrize("last_bytes", [1, 5_000])
+@pytest.mark.parametrize(("caller", "most"), [(SHOP, 64 * 1024), (ACME, 8 * 1024)])
+async def test_a_large_websocket_message_waits_for_time_slices_as_other_reads_do(
+    admission, caller, most, last_bytes
+):
+    client, payloads = Client(admission, caller), [random.Random(1).randbytes(150_000), b"small"]
+    carried, first = Carried(client), message(payloads[0])
+    client.send(first[:-last_bytes])
+    await iterations_until(lambda: client.socket.reads)
+    client.send(first[-last_bytes:])
+    assert len(carried.reads) == 1
+    client.send(message(payloads[1]) + message(payloads[0]) + message(b"", Opcode.CLOSE))
+    await iterations_until(lambda: client.socket.is_closed)
+    assert b"".join(carried.reads) == b"".join([*payloads, payloads[0]])
+    assert max(map(len, carried.reads)) <= most
+    assert admission.buffer_bytes == 0
+
+
+async def test_a_keys_last_websocket_messages_are_delivered_before_tls_closes_its_connection(admission):
+    client = Client(admission, SHOP)
+    carried, payload = Carried(client), random.Random(1).randbytes(100_000)
+    client.socket._extra["ssl_object"] = object()
+    client.send(2 * message(payload))
+    assert not client.connection.eof_received()
+    assert b"".join(carried.reads) == 2 * payload

@@ -311,6 +311,15 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
             self._set_buffer_bytes(size)
             self._admission._limit_buffers(self._usage)
 
+    def put_back_rest(self, data: bytes) -> bytes:
+        """Return as much of decoded data as one read may have. The protocol's next reads bring the rest."""
+        most = self._usage.read_bytes_max
+        if len(data) <= most or not self._usage.is_limited:
+            return data
+        self._undelivered = data[most:] + self._undelivered
+        self._deliver_later()
+        return data[:most]
+
     def create_task(self, request: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a request in a task, within the caller's time slices."""
         if self._usage.is_limited:
@@ -383,7 +392,7 @@ class AdmittedConnection(asyncio.Protocol, asyncio.Transport):
         """Pass the end of the input on, after all data."""
         # TLS closes the connection now, whatever this returns.
         if self.get_extra_info("ssl_object") is not None:
-            if self._undelivered and not self._is_paused and self.caller.kind is CallerKind.KEY:
+            while self._undelivered and not self._is_paused and self.caller.kind is CallerKind.KEY:
                 data, self._undelivered = self._undelivered, b""
                 self._protocol.data_received(data)  # some programs send events, and wait for no answer
             return False

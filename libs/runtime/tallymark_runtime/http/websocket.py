@@ -32,11 +32,15 @@ def accepting_headers(request: Request) -> bytes:
 
 
 class ServedWebSocket(WebSocket):
-    """A WebSocket whose connection goes on counting for its caller. It carries a `ServedProtocol`."""
+    """A WebSocket whose connection goes on counting for its caller. It carries a `ServedProtocol`.
+
+    A large message is passed on in pieces, within the caller's time slices: it can hold 20,000 calls.
+    """
 
     def __init__(self, admitted: AdmittedConnection, protocol: asyncio.Protocol) -> None:
         super().__init__(Protocol(Side.SERVER, max_size=MESSAGE_BYTES_MAX, logger=LIBRARY_LOG))
         self.admitted = admitted
+        self._put_back_bytes = 0  # at the start of the next reads: they are decoded already
         admitted.set_protocol(self)
         self.connection_made(admitted)
         self.carry(protocol)
@@ -44,11 +48,25 @@ class ServedWebSocket(WebSocket):
     def data_received(self, data: bytes) -> None:
         """Pass the complete messages on, and count the bytes of an incomplete one."""
         codec, admitted = self._codec, self.admitted
+        if self._put_back_bytes:
+            decoded, data = data[: self._put_back_bytes], data[self._put_back_bytes :]
+            self._put_back_bytes -= len(decoded)
+            self._carried.data_received(decoded)
+            if self._put_back_bytes or admitted.is_closing():
+                return
         codec.receive_data(data)
         self._deliver(codec.events_received())
         if (size := len(codec.reader.buffer)) != admitted.message_bytes:
             admitted.message_bytes = size
             admitted.count_buffers()
+
+    def _pass_on(self, data: bytes) -> None:
+        piece = self.admitted.put_back_rest(data)
+        self._put_back_bytes = len(data) - len(piece)
+        if self._put_back_bytes:
+            self._carried.data_received(piece)  # a closing frame waits for the rest
+        else:
+            super()._pass_on(piece)
 
     @property
     def is_working(self) -> bool:
