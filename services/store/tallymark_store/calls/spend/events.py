@@ -98,16 +98,14 @@ class EventCosts:
             since = np.array([0, *(self._declared_since(slot, at, one) for one in numbers.values)], np.int64)
             codes.append(np.where(page.offsets < since[found], len(since), found))
         kinds, samples = group_equal_events(codes, len(page.offsets))
-        groups = [
-            self._groups.number_of(
-                slot, [own[column[sample]] for own, column in zip(texts, codes, strict=True)]
-            )
-            for sample in samples.tolist()
+        columns = [
+            list(map(own.__getitem__, column[samples].tolist()))
+            for own, column in zip(texts, codes, strict=True)
         ]
         rows = np.zeros((len(kinds), Cost.WORDS), np.int64)
         rows[:, Cost.ACCOUNT], rows[:, Cost.SLOT], rows[:, Cost.AMOUNT] = page.accounts, slot, costs.amounts
         rows[:, Cost.FIRST_NS], rows[:, Cost.LAST_NS] = costs.times_ns, page.times_ns
-        rows[:, Cost.GROUP] = np.array(groups, np.int64)[kinds]
+        rows[:, Cost.GROUP] = self._groups.numbers_of(slot, columns)[kinds]
         return rows.compress((costs.amounts > 0) & (costs.sources != BEFORE_TRACKING), axis=0)
 
     def _of_voids(self, slot: int, copies: Sequence[EventRecord]) -> Ints:

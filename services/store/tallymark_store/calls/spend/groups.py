@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final
+from itertools import filterfalse
+from typing import Final, cast
 
 import numpy as np
 
@@ -17,7 +18,7 @@ from tallymark_runtime.system.memory import size_by_memory
 from tallymark_store.corrections.event_costs import group_equal_events
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold import Fold
-from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT, OTHER
+from tallymark_store.fold.metrics.dimensions import C_CODES, C_SLOT, OTHER, VALUES
 from tallymark_store.fold.reads.account_totals import Ints
 from tallymark_store.queries.scan.raw_totals import too_many_rows
 
@@ -68,6 +69,8 @@ class Groups:
         # A group with the account is known only once its costs are in a range.
         self._kept = None if call.kept is None or ACCOUNT in asked.group_by else set(call.kept)
         self._places: dict[int, dict[str, int]] = {}  # by slot and key, as `_places_of` returns them
+        # Group numbers by values, for each kind of slot whose values mean the same.
+        self._remembered: dict[tuple[str, tuple[int, ...]], dict[tuple[str, ...], int]] = {}
         self._of_combination = np.zeros(0, np.int64)  # group numbers plus two; 0: not known yet
 
     def dimensions(self, slot: int) -> dict[int, str]:
@@ -89,6 +92,22 @@ class Groups:
             self._numbers[group] = len(self.values)
             self.values.append(group)
         return self._numbers[group]
+
+    def numbers_of(self, slot: int, columns: Sequence[Sequence[str]]) -> Ints:
+        """Return `number_of` for each row of some columns. No columns are one row without values.
+
+        A member recurs with each model and each metric, so the answers are remembered.
+        """
+        places = self._places_of(slot)
+        alike = self._metrics[slot].code if METRIC in places else "", tuple(places.values())
+        known = self._remembered.setdefault(alike, {})
+        if sum(map(len, self._remembered.values())) > RANKED_MAX:
+            for one in self._remembered.values():
+                one.clear()
+        rows = list(zip(*columns, strict=True)) if columns else [()]
+        for row in filterfalse(known.__contains__, rows):
+            known[row] = self.number_of(slot, row)
+        return np.fromiter(map(known.__getitem__, rows), np.int64, len(rows))
 
     def _places_of(self, slot: int) -> dict[str, int]:
         """Return where each key's value is among a slot's `dimensions`, its metric's code, and ""."""
@@ -114,12 +133,12 @@ class Groups:
             own, rows = new[slots == slot], table[slots == slot]
             codes = [rows[:, C_CODES + at].astype(np.int64) for at in self.dimensions(slot)]
             kinds, samples = group_equal_events(codes, len(own))
-            texts = [_texts_of(fold, column[samples].tolist()) for column in codes]
-            numbers = [self.number_of(slot, one) for one in (zip(*texts, strict=True) if texts else [()])]
-            known[own] = np.array(numbers, np.int64)[kinds] + 2
+            known[own] = self.numbers_of(slot, [_texts_of(fold, one[samples]) for one in codes])[kinds] + 2
         return known[combinations] - 2
 
 
-def _texts_of(fold: Fold, codes: list[int]) -> list[str]:
-    values = fold.dimensions.group_values(codes)
-    return [UNDECLARED if code == OTHER else values[code].value for code in codes]
+def _texts_of(fold: Fold, codes: Ints) -> list[str]:
+    texts, is_value = np.full(len(codes), "", object), codes >= VALUES
+    texts[codes == OTHER] = UNDECLARED
+    texts[is_value] = fold.dimensions.value_texts(codes[is_value])
+    return cast("list[str]", texts.tolist())

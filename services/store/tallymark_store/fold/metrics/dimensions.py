@@ -275,14 +275,20 @@ class Dimensions:
             else:
                 found[code] = value
         if lacking:
-            rows, pool = self.arrays.read_values(np.array(lacking, np.int64) - VALUES)
-            texts = pool.tobytes()
-            for code, (_, start, end, since) in zip(lacking, rows.tolist(), strict=True):
-                text = placeholder_of(since) if since <= PLACEHOLDER_FIRST else texts[start:end].decode()
+            for code, text in zip(lacking, self.value_texts(np.array(lacking, np.int64)), strict=True):
                 if len(cached) >= _CACHED_VALUES_MAX:
                     cached.clear()
                 found[code] = cached[code] = GroupValue(0, text)
         return found
+
+    def value_texts(self, codes: Ints) -> list[str]:
+        """Return the texts of some codes, which are at least `VALUES`."""
+        rows, pool = self.arrays.read_values(codes - VALUES)
+        texts, (_, starts, ends, sinces) = pool.tobytes(), rows.T.tolist()
+        return [
+            placeholder_of(since) if since <= PLACEHOLDER_FIRST else texts[start:end].decode()
+            for start, end, since in zip(starts, ends, sinces, strict=True)
+        ]
 
     def group_keys(self, codes: Combinations) -> list[tuple[tuple[int, str], ...]]:
         """Return the kind and the text of each code in some rows of codes."""
