@@ -87,7 +87,8 @@ class Watched:
 async def check_requests(page):
     statuses = dict(await page.run(REQUESTS))
     assert statuses
-    assert {name: status for name, status in statuses.items() if status != 200} == {}
+    failed = {name: status for name, status in statuses.items() if status != 200}
+    assert failed == {}, await page.run("document.body.innerText")
 
 
 async def open_screens(url, month):
