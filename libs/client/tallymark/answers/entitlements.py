@@ -125,7 +125,7 @@ class Taken(HasAmounts, frozen=True, kw_only=True):
 class GrantState(HasAmounts, frozen=True, kw_only=True):
     """A grant and its current balance. Amounts are scaled integers, as in `grant`."""
 
-    id: EventId | None  # the grant's id; None if the raw event that created the grant was dropped
+    id: EventId | None  # the grant's id; None if the raw event that created the grant was dropped or erased
     amount: ScaledInt | None  # the amount per window; None if unlimited
     left: ScaledInt | None  # the remaining amount; None if unlimited, 0 if the grant is not active
     used: ScaledInt  # the amount used in the current window

@@ -23,7 +23,7 @@ from tallymark.reading.bill_pages import bill_page, bill_pages
 from tallymark.reading.queries import AsyncQueryCalls
 from tallymark_protocol.amounts import with_decimals
 from tallymark_protocol.definitions.features import change_event, grant_event, grants_metric
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import InvalidRequestError, erased_account
 from tallymark_protocol.messages import (
     CustomerFilter,
     CustomerList,
@@ -340,7 +340,12 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             first_offset=made_grants[0].offset if made_grants else 0,
             end_offset=made_grants[-1].offset + 1 if made_grants else 0,
         )
-        made = {event.offset: event async for event in self._events(asked, timeout)}
+        try:
+            made = {event.offset: event async for event in self._events(asked, timeout)}
+        except InvalidRequestError as error:
+            if erased_account(error) is None:
+                raise
+            made = {}  # an erasure removes the ids, and keeps the grants
         result = [GrantState.of(balance, found.now_ns, made.get(balance.offset)) for balance in made_grants]
         return with_decimals(result, found.decimals)
 

@@ -303,6 +303,16 @@ async def test_an_entitlement_allows_no_account_whose_takes_are_refused(site, st
     assert (await client.entitlement(stranger, "ai")).allowed
 
 
+async def test_the_command_shows_that_an_erased_account_isnt_allowed_its_credits(site):
+    await site.client.grant("gone", "ai", 70, id="top-up")
+    assert (await site.client.accounts.erase("gone", wait=60)).is_finished
+    assert [(one.id, one.left) for one in await site.client.grants("gone", "ai")] == [(None, 70)]
+    shown = await site.command("entitlement", "gone", "ai")
+    assert shown.exit_code == 1
+    assert re.match(r"allowed +no\nleft +1,070\n", shown.output), shown.output
+    assert "allowed" not in (await site.command("entitlement", "acme", "ai")).output
+
+
 @pytest.mark.parametrize("account", ["newco", 9])
 async def test_a_contract_that_starts_next_month_makes_a_new_account(site, account):
     """Its months are those of an account whose billing day was set beforehand."""

@@ -83,6 +83,7 @@ async def entitlement(options: Options, account: int | str, feature: str | None,
 
     output.facts(
         [
+            *([] if found.allowed or found.left == 0 else [("allowed", "no")]),
             ("left", shown(found.left, "down")),
             *(("used this billing month", shown(used)) for used in in_month.values()),
             (_USED_OF_GRANTS if in_month else "used", shown(found.total_used)),
