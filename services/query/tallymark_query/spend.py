@@ -19,7 +19,7 @@ from tallymark_protocol.messages import QuerySpend, QuerySpendTop, SpendResult, 
 from tallymark_protocol.periods.account_months import NO_BILLINGS
 from tallymark_protocol.periods.names import OWN_KINDS
 from tallymark_protocol.periods.zones import UTC
-from tallymark_protocol.totals.spend_rankings import largest_groups
+from tallymark_protocol.totals.spend_rankings import lacks_large_group, largest_groups, ranking_of
 from tallymark_protocol.totals.spend_rows import ACCOUNT, RowKey, SpendSums
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.bills.dependencies import Surroundings
@@ -28,7 +28,7 @@ from tallymark_runtime.server.handlers import Origin, handles
 _BILLED_MONTHS_MAX: Final = 12  # in a query of all accounts' bills, as in a list of bills
 _PARTS_MAX: Final = 1 << 20
 _ROWS_PER_STEP: Final = 200
-_LIMIT_RANKED_MAX: Final = 10_000  # the highest `limit` for which the largest groups are found first
+_LIMIT_RANKED_MAX: Final = 10_000  # the highest `limit` for which leaders may omit rows
 
 
 class SpendCalls:
@@ -80,15 +80,18 @@ class SpendCalls:
         )
 
     async def _all_rows(self, questions: list[StoreSpend]) -> tuple[list[SpendResult], int]:
-        """Return the leaders' answers, and 0. A ranking with too many groups finds its largest first."""
+        """Return the leaders' answers, and 0. For a `limit`, they may lack the rows beyond it."""
         asked = questions[0].asked
         limit = asked.limit or 0
-        try:
-            return await asyncio.gather(*map(self._ask, questions)), 0
-        except InvalidRequestError as error:
-            is_ranking = asked.group_by and not (asked.unit or asked.compared)
-            if error.code != ErrorCode.TOO_LARGE or not is_ranking or not 0 < limit <= _LIMIT_RANKED_MAX:
-                raise
+        is_ranking = 0 < limit <= _LIMIT_RANKED_MAX and not (asked.unit or asked.compared)
+        answers = await asyncio.gather(
+            *(self._ask(replace(one, may_omit_rows=is_ranking)) for one in questions)
+        )
+        if not (omitted := b"".join(one.ranking for one in answers)):
+            return answers, 0
+        sent = await in_steps(_add_up(answers, {}))
+        if not lacks_large_group(ranking_of(sent.used), omitted, limit):
+            return answers, 0
         answers, _ = await self._largest(questions, limit)
         return [replace(one, rows=[row for row in one.rows if row.group]) for one in answers], 0
 

@@ -63,6 +63,13 @@ class StoreSpend(NodeCall, frozen=True, tag="store_spend"):
     consistency: Consistency = Consistency.LEADER
     # With `asked.top`: the digests of the groups that have their own rows. None: answer only with `ranking`.
     kept: list[int] | None = None
+    # With `asked.limit`: groups beyond the limit may have only an entry in `ranking`. Older stores send rows.
+    may_omit_rows: bool = False
+
+    @property
+    def ranks_groups(self) -> bool:
+        """Whether only the largest groups get rows, so that the leader may find many more."""
+        return self.asked.top is not None or self.may_omit_rows
 
     def has_many_rows(self) -> bool:
         """Return whether the call asks for rows at all."""

@@ -18,6 +18,7 @@ from tallymark import (
     InvalidRequestError,
     MetricSchema,
 )
+from tallymark_protocol import limits
 from tallymark_protocol.messages import QuerySpend, QuerySpendTop, StoreSpend, StoreSpendTop
 from tallymark_protocol.wire import codec
 from tallymark_store.calls.spend import calls as store_calls
@@ -115,6 +116,40 @@ def test_charts_and_rankings_have_more_groups_than_a_result_has_rows(client, api
     command = ["usage", "--feature", "ai", "--period", MAY, "--by", "member", "--unit", "day", "--top", 5]
     assert json.loads(tally(*command, "--json").stdout) == found
     assert rows_of(client.spend(None, "ai", MAY, group_by="member", limit=4)) == ranking
+
+
+@pytest.fixture
+def leaders_answers(monkeypatch):
+    """Return the leaders' answers as they come. A leader sends no row beyond the limit."""
+    found, result_of = [], store_calls.result_of
+
+    def noted(*arguments):
+        found.append(result_of(*arguments))
+        return found[-1]
+
+    monkeypatch.setattr(limits, "FEW_ROWS", 0)
+    monkeypatch.setattr(store_calls, "result_of", noted)
+    return found
+
+
+@pytest.mark.parametrize("account", [None, "a2"])
+@pytest.mark.parametrize("keys", [["member"], ["metric"], ["metric", "member"], ["account", "member"]])
+def test_a_limit_gives_the_first_rows_of_the_whole_split(client, leaders_answers, account, keys):
+    whole = client.spend(account, "ai", MAY, group_by=keys)
+    for limit in (1, 2, 3, 7, 30, 200):
+        found = client.spend(account, "ai", MAY, group_by=keys, limit=limit)
+        assert (rows_of(found), found.used) == (rows_of(whole)[:limit], whole.used)
+
+
+@pytest.mark.parametrize(("limit", "readings"), [(4, 1), (1, 3)])
+def test_leaders_are_asked_again_only_for_a_large_group_that_one_of_them_has_omitted(
+    client, leaders_answers, limit, readings
+):
+    """In one partition, "everywhere" is only the second largest."""
+    found = client.spend(None, "ai", MAY, group_by="member", limit=limit)
+    assert (found.rows[0].group["member"], found.rows[0].used) == ("everywhere", 30 * 3 * 4 * 100_000)
+    assert [len(one.rows) for one in leaders_answers[:3]] == [limit] * 3
+    assert len(leaders_answers) == 3 * readings
 
 
 @pytest.mark.parametrize(

@@ -186,7 +186,7 @@ class _Query:
             is_unsplit[:] = [one in self._unsplit for one in ranges[["account", "end_ns"]].tolist()]
             is_unsplit &= ranges["has_total"]
         ranges, unsplit = ranges.compress(~is_unsplit), ranges.compress(is_unsplit)
-        rows_max = (GROUPED_ROWS_MAX if asked.top is None else RANKED_MAX) + len(ranges)
+        rows_max = (RANKED_MAX if self._call.ranks_groups else GROUPED_ROWS_MAX) + len(ranges)
         sums = Sums(ranges, bounds, keeps_ranges=keeps_ranges(asked), rows_max=rows_max)
         split.add_cells(sums, times)
         return _Cells(ranges, unsplit, bounds, sums)

@@ -65,7 +65,7 @@ class Groups:
         self._numbers: dict[tuple[str, ...], int] = {}
         self._needed = {dimension_of(key) for key in (*asked.group_by, *(one.key for one in asked.filters))}
         self._filters = [(one.key, set(one.values)) for one in asked.filters]
-        self._most = limits.QUERY_ROWS_MAX if asked.top is None else RANKED_MAX
+        self._most = RANKED_MAX if call.ranks_groups else limits.QUERY_ROWS_MAX
         # A group with the account is known only once its costs are in a range.
         self._kept = None if call.kept is None or ACCOUNT in asked.group_by else set(call.kept)
         self._places: dict[int, dict[str, int]] = {}  # by slot and key, as `_places_of` returns them

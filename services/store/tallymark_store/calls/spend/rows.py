@@ -114,12 +114,15 @@ def result_of(call: StoreSpend, sums: SpendSums) -> SpendResult:
         sums = SpendSums(_with_others(sums.used, kept), second)
     elif call.asked.top is not None:
         return SpendResult([], ranking=ranking_of(sums.used))
-    keys = sums.nonzero()
+    keys, ranking = sums.nonzero(), b""
     if ACCOUNT in call.asked.group_by:
         payers = {one.account_id for one in call.payers}  # other partitions may add to their rows
         partial = {key for key in keys if key[1] in payers} if payers else set()
         keys = sums.first(keys - partial, call.asked.limit) | partial
+    elif call.may_omit_rows:
+        first = sums.first(keys, max(call.asked.limit or 0, limits.FEW_ROWS))
+        keys, ranking = first, ranking_of({key: sums.used[key] for key in keys - first})
     if len(keys) > limits.QUERY_ROWS_MAX:
         raise too_many_rows(limits.QUERY_ROWS_MAX)
     used, compared = (int128.to_bytes(sum((one or {}).values())) for one in sums)
-    return SpendResult([sums.row(key) for key in sorted(keys)], used, compared=compared)
+    return SpendResult([sums.row(key) for key in sorted(keys)], used, compared=compared, ranking=ranking)
