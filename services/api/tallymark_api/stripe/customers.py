@@ -20,7 +20,7 @@ from tallymark_api.stripe.objects import Subscription
 from tallymark_api.stripe.payers import Links
 from tallymark_api.stripe.records import Mismatch, MismatchError, Replaced
 from tallymark_api.stripe.replaced import Ours, Replacements, stranded
-from tallymark_api.stripe.steps import Step, remaining, replayed
+from tallymark_api.stripe.steps import Step, missed_plans, remaining, replayed
 from tallymark_api.stripe.terms import SOURCE, Rules, Target, state_of, target_of
 from tallymark_protocol.definitions.plans import group_of
 from tallymark_protocol.messages import FirstMonth
@@ -206,6 +206,9 @@ class Customers:
         ours, target = before, self._target(own, payers)
         first = next((index for index, one in enumerate(changes) if self._feed.is_unfollowed(one)), None)
         if first is not None:
+            if any(map(self._feed.lacks_events, payers)):
+                for plan in missed_plans(own, changes, first, before, rules):
+                    await self._notices.add(_missed(account, plan, changes[first].time_s, payers[0]))
             ours = await apply(allowed(replayed(own, changes, first, now_s, rules)))
         if may_fetch_again and _unexplained(allowed(remaining(target, ours, rules))):
             await self._feed.read()
@@ -414,6 +417,14 @@ def _has_unknown_price(mismatches: list[Mismatch]) -> bool:
 def _unexplained(steps: list[Step]) -> list[Step]:
     """Return the remaining steps that an event should have caused. A scheduled step has its own time."""
     return [one for one in steps if one.action not in {*_AHEAD, "end_contract", "anchor"}]
+
+
+def _missed(account: int, plan: str, time_s: int, customer: str) -> Mismatch:
+    text = (
+        f"the plan {plan!r} changed at Stripe before {rfc3339(time_s * SECOND_NS)}, and no event of Stripe "
+        "has that change: check the bills before this time"
+    )
+    return Mismatch("late_change", text, customer, account)
 
 
 def _refilled(account: int, step: Step, customer: str) -> Mismatch:

@@ -71,9 +71,7 @@ def replayed(
         now_s: the time.
         rules: how subscriptions are read.
     """
-    states: dict[str, Subscription | None] = {one.id: one for one in subscriptions}
-    states |= {one.after.id: one.before for one in reversed(changes)}
-    states |= {one.after.id: one.after for one in changes[:first]}
+    states = _states_before(subscriptions, changes, first)
 
     def target_at(time_s: int) -> Target:
         return target_of([one for one in states.values() if one], time_s, rules)
@@ -102,6 +100,38 @@ def replayed(
         steps += [Step("cancel", had, time_s) for had in left.values() if not target.keeps(had.plan)]
         held = {group: had for group, had in left.items() if target.keeps(had.plan)} | target.terms
     return steps
+
+
+def missed_plans(
+    subscriptions: Sequence[Subscription],
+    changes: Sequence[Change],
+    first: int,
+    ours: Mapping[str, tallymark.Subscription],
+    rules: Rules,
+) -> list[str]:
+    """Return the plans that Stripe had in another state than the account, before the change `first`.
+
+    A pause whose event is gone shows only there, if the next event is the resumption.
+    """
+    states = [one for one in _states_before(subscriptions, changes, first).values() if one]
+    found = []
+    for group, had in target_of(states, changes[first].time_s - 1, rules).terms.items():
+        one = ours.get(group)
+        # The account may have followed a schedule ahead of its event.
+        if one is None or one.source != SOURCE or (had.subscription and had.subscription.schedule):
+            continue
+        if (one.plan, one.quantity, one.state == "paused") != (had.plan, had.quantity, had.is_paused):
+            found.append(had.plan)
+    return found
+
+
+def _states_before(
+    subscriptions: Sequence[Subscription], changes: Sequence[Change], first: int
+) -> dict[str, Subscription | None]:
+    """Return by id the subscriptions as they were before the change with the index `first`."""
+    states: dict[str, Subscription | None] = {one.id: one for one in subscriptions}
+    states |= {one.after.id: one.before for one in reversed(changes)}
+    return states | {one.after.id: one.after for one in changes[:first]}
 
 
 def _moments(

@@ -439,6 +439,27 @@ async def test_a_change_whose_event_is_gone_is_listed(site):
     assert (await site.listed(), await site.left()) == (["late_change"], 1_000)
 
 
+@pytest.mark.parametrize(
+    ("missed", "listed"), [("pause", ["late_change"]), ("seats", ["late_change"]), (None, [])]
+)
+async def test_a_change_whose_event_is_gone_is_listed_although_a_later_event_undoes_it(site, missed, listed):
+    made = await site.subscribe({"team": 1})
+    await site.start(follows=False)
+    await site.move("03-20")
+    if missed == "pause":
+        site.stripe.pause(made)
+    elif missed == "seats":
+        site.stripe.update(made, {"team": 5})
+    await site.move("05-25")
+    if missed == "pause":
+        site.stripe.resume(made)
+    else:
+        site.stripe.update(made, {"team": 1 if missed else 2})
+    await site.move("05-27")
+    await site.start()
+    assert (await site.listed(), await site.plans()) == (listed, ["team"])
+
+
 async def test_a_change_from_before_the_raw_events_holds_as_early_as_possible(site):
     await site.client.metrics.create(MetricSchema(code="pages", agg_type=AggType.SUM, retain_raw_days=7))
     await site.client.features.create(Feature("pages", [Draw("pages")]))
