@@ -124,6 +124,7 @@ V15_DIMENSION_FILES: Final = 15  # also erased values without a text
 V15_FILED_ERASURES: Final = 15
 V15_ERASED_SETS: Final = 15  # the entries of erased accounts' sets are no part of the state
 V15_EXACT_PRORATION: Final = 15
+V15_SHED_SHORTENED_MONTHS: Final = 15  # the recount that cuts a month short can also shed that month
 V15_LONG_CAP_WINDOWS: Final = 15  # counts follow a month that a new anchor or zone has made longer
 VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches

@@ -17,6 +17,7 @@ from tallymark_store.fold.rules import (
     V14_PRORATED_WINDOWS,
     V15_EXACT_PRORATION,
     V15_LONG_CAP_WINDOWS,
+    V15_SHED_SHORTENED_MONTHS,
     VERSION,
     LogRules,
 )
@@ -99,6 +100,7 @@ class Ledger(LedgerState):
         """Adopt the rules that apply at the end of the log."""
         self.billings.use_rules(rules)
         self.prorates_by_windows = rules.version >= V14_PRORATED_WINDOWS
+        self.sheds_shortened_months = rules.version >= V15_SHED_SHORTENED_MONTHS
         self.exact_proration_ns = rules.exact_proration_ns if rules.version >= V15_EXACT_PRORATION else NEVER
         if (self.terms_ns, self._budget_upgrade) != (rules.terms_ns, budget_upgrade(rules)):
             self.terms_ns, self._budget_upgrade = rules.terms_ns, budget_upgrade(rules)

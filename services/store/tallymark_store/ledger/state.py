@@ -104,6 +104,7 @@ class LedgerState:
         self.terms_ns = NEVER
         self.prorates_by_windows = False  # whether the log has reached rules version 14
         self.exact_proration_ns = NEVER  # as in `ProrationContext`
+        self.sheds_shortened_months = False  # whether the log has reached rules version 15
         self.has_long_cap_windows = False  # whether the log has reached rules version 15
         self._salt = salt
         self._has_v13_rules = False  # whether the log has reached rules version 13

@@ -401,3 +401,18 @@ def test_pages_of_months_lose_no_account_while_months_are_shed():
     run.shed()
     rows = page.rows + months_with_usage(run.ended, 0, spec, run.now, page.cursor).rows
     assert (len(run.ledger.tables.months), [row.account_id for row in rows]) == (0, list(range(300)))
+
+
+def test_a_month_that_one_recount_cuts_short_and_sheds_leaves_no_usage_in_the_next():
+    run = History(1, sheds=True)
+    month = month_bounds(month_number(BASE) + 1)
+    run.now = month.start_ns + 20 * DAY
+    run.write(SetBilling(0, run.now, 21, UTC))
+    run.call(Subscribe(0, "plain"))
+    run.send(0, 16)
+    cut_ns, run.now, run.recounts = month.start_ns + 25 * DAY, month.end_ns + HOUR, False
+    run.write(SetBilling(0, cut_ns, 26, UTC, run.now))
+    run.replayed(0, last_month=month_number(cut_ns))
+    ended, _ = run.ended.month_at(0, 0, cut_ns - 1)
+    assert (ended.end_ns, ended.included) == (cut_ns, 32)  # at a rate of 2
+    assert run.ended.month_at(0, 0, cut_ns) is None

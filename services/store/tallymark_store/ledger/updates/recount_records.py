@@ -137,11 +137,17 @@ def _apply_shedding(
         summary = decode_summary(shedding.summary)
     except msgspec.DecodeError as error:
         raise RemoteProtocolError(f"the recount at offset {offset} has no starting point: {error}") from error
-    time_ns, ends = summary.point.time_ns, tables.months["end_ns"]
+    time_ns, starts, ends = summary.point.time_ns, tables.months["start_ns"], tables.months["end_ns"]
+
+    def is_shed(row: int) -> bool:
+        if ledger.sheds_shortened_months:  # whose rows still have their former ends
+            return bool(max(starts.item(row), 0) < time_ns)
+        return bool(ends.item(row) <= time_ns)
+
     ledger.shed.put(offset, account, feature_index, shedding.summary, shedding.records)
     tables.drop(
         offset,
-        months=[row for row in tables.month_row_numbers(first) if ends.item(row) <= time_ns],
+        months=list(filter(is_shed, tables.month_row_numbers(first))),
         usages=list(tables.usage_row_numbers(first))[max(recount.row_count, 0) :],
     )
     ledger.notes.drop_before(offset, account, feature_index, time_ns)
