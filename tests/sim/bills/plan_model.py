@@ -137,7 +137,8 @@ class Pool:
         """Return the part of a whole allowance that a prorated change leaves unpaid in the former window."""
         window, payment = last.window, phase.payment
         is_cut = not window.is_whole and window.ends == phase.starts
-        since = payment and (payment.paused or (is_cut and phase.is_prorated_restart and phase.starts))
+        is_credited = is_cut and phase.is_prorated_restart and payment and payment.fraction(phase.starts) == 1
+        since = payment and (payment.paused or (is_credited and phase.starts))
         if not since or since > window.ends:
             return Fraction(0)
         start, end = last.whole

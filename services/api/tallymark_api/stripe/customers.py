@@ -21,8 +21,9 @@ from tallymark_api.stripe.objects import Subscription
 from tallymark_api.stripe.payers import Links
 from tallymark_api.stripe.records import Mismatch, MismatchError, Replaced
 from tallymark_api.stripe.replaced import Ours, Replacements, stranded
+from tallymark_api.stripe.resets import stays_paid
 from tallymark_api.stripe.steps import Step, missed_plans, moments, remaining, replayed
-from tallymark_api.stripe.terms import SOURCE, Rules, Target, state_of, target_of
+from tallymark_api.stripe.terms import SOURCE, Rules, Target, Terms, state_of, target_of
 from tallymark_protocol.definitions.plans import group_of
 from tallymark_protocol.messages import FirstMonth
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
@@ -354,7 +355,7 @@ class Customers:
                 await self._subscribe(account, step, when_ns, first_month)
             case "restart":
                 await self._subscribe(account, step, when_ns, "new")  # which moves the billing day
-                if terms.is_prorated or step.is_reset:
+                if terms.is_prorated or (step.is_reset and await self._is_credited(account, terms)):
                     await self._subscribe(account, step, when_ns, "prorated")
             case "give_back" if step.replaced:
                 await self._give_back(account, step.replaced, when_ns)
@@ -369,6 +370,23 @@ class Customers:
                 await client.resume(account, terms.plan, when=when_ns)
             case "cancel" | "schedule_end":
                 await client.cancel(account, terms.plan, when="now" if when_ns is None else when_ns)
+
+    async def _is_credited(self, account: int, terms: Terms) -> bool:
+        """Return whether nobody pays for the rest of the period that a reset has cut short.
+
+        Only a rollover depends on that. Without invoices, assume Stripe's default, which is a credit.
+        """
+        assert terms.subscription is not None, "only a subscription at Stripe is reset"
+        plans, subscription = self._directory.by_code.values(), terms.subscription
+        if not any(one.rollover for plan in plans for one in plan.features.values()):
+            return True
+        if (invoices := await self._reader.invoices(subscription.id)) is None:
+            text = (
+                "the key may not read invoices, so a rollover leaves out the unused time at a reset of the "
+                "anchor, even if that time wasn't credited: give stripe_key the permission to read invoices"
+            )
+            await self._notices.add(Mismatch("refused", text, subscription.customer, account))
+        return invoices is None or not stays_paid(invoices, subscription.billing_cycle_anchor)
 
     async def _subscribe(
         self, account: int, step: Step, when_ns: int | None, first_month: FirstMonth | None

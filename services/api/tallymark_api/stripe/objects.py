@@ -87,6 +87,26 @@ class Subscription(msgspec.Struct, frozen=True):
         return max((item.current_period_start for item in self.items.data), default=self.created)
 
 
+class LinePeriod(msgspec.Struct, frozen=True):
+    """The time that a line is for."""
+
+    start: int
+    end: int
+
+
+class InvoiceLine(msgspec.Struct, frozen=True):
+    """A line of an invoice. A negative amount is a credit."""
+
+    amount: int
+    period: LinePeriod
+    pricing: dict[str, Any] | None = None
+
+    @property
+    def price(self) -> object:
+        """What tells the line's price from other prices."""
+        return self.pricing and self.pricing.get("price_details")
+
+
 class Invoice(msgspec.Struct, frozen=True):
     """An invoice of a subscription."""
 
@@ -95,6 +115,7 @@ class Invoice(msgspec.Struct, frozen=True):
     period_end: int
     status: str | None = None
     billing_reason: str | None = None
+    lines: Page[InvoiceLine] = Page([], has_more=False)  # the first ones
 
     @property
     def start_s(self) -> int:

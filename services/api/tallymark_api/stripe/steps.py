@@ -61,7 +61,7 @@ class Step(NamedTuple):
 
     @property
     def is_reset(self) -> bool:
-        """Whether a running subscription has got a new anchor, for which Stripe credits the unused time."""
+        """Whether a running subscription has got a new anchor."""
         one, item = self.terms.subscription, self.terms.item
         return bool(one and item and one.created < one.billing_cycle_anchor == item.current_period_start)
 

@@ -95,6 +95,43 @@ async def test_a_month_that_stays_paid_for_is_carried_whole(site):
     assert (await site.left(), await site.left("globex")) == (2_000, 2_000)
 
 
+@pytest.mark.parametrize(("prorates", "carried"), [(False, 900), (True, 400)])
+@pytest.mark.parametrize("before", [None, {"price_rolling": 2}, ROLLING | {"price_other": 1}])
+async def test_a_reset_without_a_credit_carries_the_whole_month(site, before, prorates, carried):
+    """Also after an earlier change in that month has credited the time of another quantity or price."""
+    await create_plan(site, None)
+    await site.client.plans.create(Plan("other", {}, kind="add_on", stripe_prices=["price_other"]))
+    made = await site.subscribe(before or ROLLING)
+    await site.use(100)
+    await site.move("03-12")
+    site.stripe.update(made, ROLLING)
+    await site.move("03-26 02:00")
+    site.stripe.update(made, restarts=True, prorates=prorates)
+    for again in (site.deliver, site.compare, site.start):
+        await again()
+        assert await site.left() == 1_000 + carried
+
+
+async def test_a_reset_counts_as_credited_and_is_listed_if_the_key_may_not_read_invoices(site):
+    site.stand_in.api.forbidden = ("/v1/invoices",)
+    await create_plan(site)
+    made = await site.subscribe(ROLLING)
+    await site.move("03-26 02:00")
+    site.stripe.update(made, restarts=True, prorates=False)
+    assert (await site.deliver(), await site.left()) == (["refused"], 1_500)
+
+
+async def test_a_new_subscription_with_a_short_period_carries_the_month_that_it_cuts_short(site):
+    await create_plan(site)
+    first = await site.subscribe(ROLLING)
+    await site.use(100)
+    await site.move("03-16 12:00")
+    site.stripe.subscribe(first["customer"], ROLLING, anchor_s=int(at("04-01").timestamp()))
+    site.stripe.cancel(first)
+    await site.deliver()
+    assert await site.left() == 500 + 900
+
+
 async def test_a_month_that_an_earlier_version_has_carried_stays_so(tmp_path, monkeypatch):
     version = fitness.RULES_VERSION
     monkeypatch.setattr(fitness, "RULES_VERSION", rules.V15_EXACT_PRORATION - 1)

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import EVERY, EVERY_ADD_ON, EVERY_PLAN, UNLIMITED, overage_max_of
 from tallymark_protocol.model import Every, Rollover
-from tallymark_protocol.periods.boundaries import Period
+from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.rules.bookmarks import resumed
 from tallymark_store.ledger.rules.phases import Phase, PlanVersion, Timeline, Timelines
@@ -225,12 +225,15 @@ class PlanGrant(NamedTuple):
         """Return from when nobody pays for the window that ends at `end_ns`; TIME_END_NS if it is paid for.
 
         The phase after the window says so, if it starts at `since_ns` or later: it prorates the end of a
-        pause, or a new term that cuts the window short.
+        pause, or a new term that cuts the window short. A new term with a short first period is prorated for
+        that period's sake, and credits nothing.
         """
         phase = self.resumed_by if self.expires_ns <= end_ns else self.step_at(end_ns).phase
         if phase is None or phase.proration is None or phase.start_ns < max(end_ns, since_ns):
             return TIME_END_NS
-        is_credited = phase.restarts and phase.start_ns == end_ns and phase.proration.month is not None
+        paid = phase.proration.year or phase.proration.month
+        is_whole = paid is not None and paid.is_whole_from(end_ns - DAY_NS)  # a call may follow its anchor
+        is_credited = phase.restarts and phase.start_ns == end_ns and is_whole
         return phase.proration.paused_ns or (end_ns if is_credited else TIME_END_NS)
 
     def rollover_after(
