@@ -26,7 +26,7 @@ class RechargeRule(HasAmounts, frozen=True, kw_only=True):
     # Why no recharge becomes due until the rule is set again; None if the rule is active.
     paused_by: Literal["failures", "join", "restore"] | None
     failures: int  # how many recharges in a row have failed
-    retry_at: dt.datetime | None  # after a failure, the earliest time for the next recharge
+    retry_at: dt.datetime | None  # no recharge is due earlier: after a failure, or a `paid_at` ahead
 
 
 class Recharge(HasAmounts, frozen=True, kw_only=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from tallymark import AsyncClient, InvalidRequestError, internal
@@ -14,7 +15,6 @@ from tallymark_api.stripe.paid_grants import balances_of
 from tallymark_api.stripe.records import Mismatch, MismatchError, late_start
 from tallymark_protocol.definitions.payments import Payment, hashed
 from tallymark_protocol.definitions.recharges import recharge_in
-from tallymark_protocol.messages import RechargeList, RechargesResult
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.values.money import from_minor
 
@@ -41,15 +41,14 @@ class Recharges:
 
     async def are_in_use(self) -> bool:
         """Return whether any account has a rule or an open recharge."""
-        for partition in await internal.partitions(self._client, None, None):
-            try:
-                page = await internal.call(
-                    self._client, RechargeList(None, partition=partition), RechargesResult, None
+        start = None
+        with suppress(InvalidRequestError):  # a node of an earlier release, which has no rules
+            while True:
+                rows, start = await internal.page_of_recharges(
+                    self._client.recharges, None, None, start, stuck=False, timeout=None
                 )
-            except InvalidRequestError:  # a node of an earlier release, which has no rules
-                continue
-            if page.rows or page.cursor >= 0:
-                return True
+                if rows or start is None:
+                    return bool(rows)
         return False
 
     async def compare(self, intent: PaymentIntent) -> list[Mismatch]:

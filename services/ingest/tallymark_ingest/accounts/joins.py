@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from tallymark.answers.feature_usage import is_unknown_call
 from tallymark_ingest.accounts.names import AccountNames, Ask
 from tallymark_ingest.cluster.node_releases import ALL_ROLES, check_nodes
 from tallymark_protocol.definitions.metrics import MetricRecord
@@ -230,8 +231,8 @@ class JoinAdmin:
         partition = partition_of(account, self._partition_count)
         try:
             await self._ask_leader(partition, StoreRechargeJoin(partition, account), RechargesResult)
-        except TallymarkError as error:
-            if error.code != ErrorCode.MALFORMED:  # a store of an earlier release has no rules
+        except InvalidRequestError as error:
+            if not is_unknown_call(error):  # a store of an earlier release has no rules
                 raise
 
     async def _kept(self, last: JoinRecord, call: AccountJoin) -> list[Put]:

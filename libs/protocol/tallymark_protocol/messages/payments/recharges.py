@@ -86,7 +86,7 @@ class RechargeInfo(Message, frozen=True):
     terms: recharges.Rule | None
     paused_by: recharges.PausedBy
     failures: int  # in a row
-    retry_ns: int  # no recharge is due before this instant, because of a failure; 0 if none is in the way
+    retry_ns: int  # no recharge is due earlier, after a failure or a payment that is dated ahead; or 0
     spent: int  # on recharges in the running billing month, in the smallest unit of the rule's currency
     month_end_ns: int
     open: OpenRechargeInfo | None

@@ -19,9 +19,10 @@ const PAUSED = { failures: "Three payments in a row have failed.", join: "The ac
  * @param {Rule} rule
  * @param {string} zone
  */
-function stateOf({ paused_by: cause, retry_at: retry }, zone) {
+function stateOf({ paused_by: cause, retry_at: retry, failures }, zone) {
   if (cause) return h("span", {}, badge("paused", "warn"), h("small", {}, `${PAUSED[cause]} Setting the rule again resumes it.`));
-  return h("span", {}, badge("active"), retry && h("small", {}, `A payment has failed. No recharge before ${dayInWords(retry, zone)}.`));
+  const failed = failures ? "A payment has failed. " : "";
+  return h("span", {}, badge("active"), retry && h("small", {}, `${failed}No recharge before ${dayInWords(retry, zone)}.`));
 }
 
 /**
