@@ -140,8 +140,9 @@ async def commit(client: AsyncClient, account: int) -> None:
 
 
 async def recharge(client: AsyncClient, account: int) -> None:
-    """Sell credits with a price, and have one recharge paid and the next one open."""
+    """Sell credits with a price, refund some as of an earlier time, and have a paid and an open recharge."""
     from tallymark import Draw, Feature
+    from tallymark_protocol.definitions.features import change_event
 
     code = f"minutes{account}"
     await client.metrics.create(MetricSchema(code=code, agg_type=AggType.SUM))
@@ -152,6 +153,8 @@ async def recharge(client: AsyncClient, account: int) -> None:
     (state,) = await client.recharges.list(account, code)
     await client.recharges.paid(state.open.id, "second")
     assert not await client.take(account, code, 250)
+    assert (await client.ingest(change_event(account, code, "first", amount=60, since_ns=1, id="refund"))).ok
+    assert (await client.entitlement(account, code)).overage == 30
 
 
 async def correct(client: AsyncClient) -> None:

@@ -6,10 +6,10 @@ import datetime as dt
 from dataclasses import replace
 
 from ..bills.calendars import FIRST, TICK, Anchor, Months
-from ..bills.model import BASE, SECOND_PRODUCT, Facts, Grant, Usage
+from ..bills.model import BASE, SECOND_PRODUCT, Facts, Grant, NewAmount, Usage
 from ..bills.plan_steps import GROUPS, PLANS, Call
 from ..bills.timelines import ADD_ON, Fact, Phase, Version, phase_at
-from .histories import History
+from .histories import History, Refund
 
 
 def add_history(facts: Facts, history: History, plans: dict[str, Version]) -> None:
@@ -18,6 +18,9 @@ def add_history(facts: Facts, history: History, plans: dict[str, Version]) -> No
     for step in history.steps:
         if isinstance(step, Grant):
             facts.grants.append(replace(step, account=account))
+        elif isinstance(step, Refund):
+            position = facts.grants.index(replace(step.grant, account=account))
+            facts.new_amounts.append(NewAmount(step.time, position, step.amount))
         elif isinstance(step, Usage):
             facts.events.append(replace(step, account=account))
         else:

@@ -1,11 +1,11 @@
-"""A random history of one customer: dated calls about subscriptions, payments for credits, and usage."""
+"""A random history of one customer: dated calls about subscriptions, payments, refunds and usage."""
 
 from __future__ import annotations
 
 import datetime as dt
 import random
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..bills.calendars import DAY, HOUR, NEVER, SECOND, Anchor
 from ..bills.histories import ZONES
@@ -14,7 +14,17 @@ from ..bills.plan_steps import PLANS, Call, in_round
 from ..bills.timelines import ADD_ON, Fact
 
 OTHER_METRIC = "exports"  # draws on a feature that no plan has
-Step = Call | Grant | Usage
+
+
+class Refund(NamedTuple):
+    """A refund, and the credits that are still paid for after it."""
+
+    time: dt.datetime
+    grant: Grant
+    amount: int
+
+
+Step = Call | Grant | Refund | Usage
 
 
 def time_of(step: Step) -> dt.datetime:
@@ -55,7 +65,8 @@ class History:
         since = self.signup if self.is_plain else start
         grants = [self._grant(number, since) for number in range(rng.randint(0, 3))]
         events = [self._event(number, since, calls) for number in range(rng.randint(3, 10))]
-        self.steps: list[Step] = sorted([*calls, *grants, *events], key=time_of)
+        refunds = [self._refund(one) for one in grants if one.is_paid and rng.random() < 0.5]
+        self.steps: list[Step] = sorted([*calls, *grants, *refunds, *events], key=time_of)
 
     def _instant(self, earliest: dt.datetime, latest: dt.datetime) -> dt.datetime:
         """Return a second that nothing else in the history has."""
@@ -153,6 +164,9 @@ class History:
         return Grant(
             "", rng.randint(20, 200), time, expires, is_soft=False, id=f"payment {number}", is_paid=True
         )
+
+    def _refund(self, grant: Grant) -> Refund:
+        return Refund(self._later(grant.starts), grant, self._rng.choice((0, grant.amount // 3)))
 
     def _event(self, number: int, since: dt.datetime, calls: list[Call]) -> Usage:
         rng, near = self._rng, self._rng.choice(calls).fact.made

@@ -10,6 +10,7 @@ from tallymark_store.ledger.decisions import subscription_outcomes
 from tallymark_store.ledger.recount import recounter
 from tallymark_store.ledger.rules import timelines
 from tallymark_store.ledger.rules.timelines import Derivation
+from tallymark_store.ledger.updates import grant_changes
 
 from ..mutation import Mutation, Patch
 from .simulation import QUICK
@@ -37,6 +38,12 @@ ALL = [
         "ORDER-1",
         QUICK,
         lambda: [(recounter, "changed_kept_windows", lambda *_: None)],
+    ),
+    Mutation(
+        "refund_as_it_arrives",
+        "ORDER-1",
+        QUICK,
+        lambda: [(grant_changes, "_backdate_amount", lambda *_, **__: None)],
     ),
     # All orders agree on this one, so only the model finds it.
     Mutation(

@@ -1,5 +1,5 @@
-"""The profile `arrivals`: several accounts get the same dated calls, payments and usage, in different orders
-and with different delays, while months pass and stores fail.
+"""The profile `arrivals`: several accounts get the same dated calls, payments, refunds and usage, in
+different orders and with different delays, while months pass and stores fail.
 
 ORDER-1  all orders of a history give the same billing day, subscriptions, balances and bills
 ORDER-2  the first billing month starts with the first subscription, and each event is on the bill of its time
@@ -13,6 +13,7 @@ import asyncio
 import datetime as dt
 from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -22,7 +23,7 @@ from tallymark_protocol.periods.instants import from_ns, to_ns
 from tallymark_protocol.values.identifiers import partition_of
 
 from ..bills.calendars import DAY, HOUR, MINUTE, NEVER
-from ..bills.histories import done
+from ..bills.histories import change_since, done
 from ..bills.model import DEFAULT_PLAN, FEATURE, OTHERWISE, Facts, Grant, Usage
 from ..bills.plan_lines import expected_plan_lines, found_plan_lines
 from ..bills.plan_steps import PLANS, Call, draw_version, plan_of
@@ -33,7 +34,7 @@ from ..profile import Profile
 from ..world.clock import EPOCH_NS
 from ..world.loop import MILLISECOND, SECOND, SimulationError
 from .expectations import add_history
-from .histories import OTHER_METRIC, History, Step, time_of
+from .histories import OTHER_METRIC, History, Refund, Step, time_of
 
 _START = from_ns(EPOCH_NS) + 2 * DAY  # of all histories
 _ROUNDS, _ROUND_LENGTH = 3, 25 * DAY
@@ -140,6 +141,11 @@ class ArrivalSimulation(RoundSimulation):
             if receipt.n_rejected:
                 raise SimulationError(f"ORDER-2: an event is refused: {receipt.rejected}")
             return "events"
+        if isinstance(step, Refund):
+            await self._send(account, step.grant)  # the server grants a payment's credits before its refund
+            grant = replace(step.grant, account=account)
+            await change_since(client, grant, step.amount, step.time, f"refund of {grant.id} of {account}")
+            return "refunds"
         if isinstance(step, Grant):
             terms = {"starts_at": step.starts, "expires_at": None if step.expires == NEVER else step.expires}
             terms |= {"every": step.every, "limit": "soft" if step.is_soft else "hard", "paid": step.is_paid}

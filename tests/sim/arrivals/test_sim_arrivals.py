@@ -1,4 +1,4 @@
-"""Dated calls, payments and usage give the same balances and bills in any order."""
+"""Dated calls, payments, refunds and usage give the same balances and bills in any order."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from ..seeds import further_batches
 from .mutations import ALL
 from .simulation import PROFILE, QUICK
 
-_STEPS = {"plan", "trial", "quantity", "cancellation", "pause", "restarts", "payments", "modelled_bills"}
+_STEPS = {"plan", "trial", "quantity", "cancellation", "pause", "restarts", "modelled_bills"}
+_STEPS |= {"payments", "refunds"}
 
 
 @pytest.mark.ci

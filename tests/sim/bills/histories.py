@@ -12,9 +12,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from tallymark import AsyncClient, Event, OutcomeUnknownError, TallymarkError
+from tallymark.answers.entitlements import granted
+from tallymark_protocol.definitions.features import change_event
+from tallymark_protocol.periods.instants import to_ns
 
 from ..world.loop import SimulationError
-from .calendars import DAY, FIRST, HOUR, MINUTE, NEVER, SECOND, Anchor, Months, Span
+from .calendars import DAY, FIRST, HOUR, MINUTE, NEVER, SECOND, TICK, Anchor, Months, Span
 from .commitments import Committer
 from .model import MEMBERS, MODELS, Facts, Grant, Move, NewAmount, Usage
 from .plan_steps import COMMITMENTS, Subscriber, in_round
@@ -33,6 +36,12 @@ async def done(call: Callable[..., Awaitable[Any]], *args: Any, **options: Any) 
             if not error.retriable and not isinstance(error, OutcomeUnknownError):
                 raise
             await asyncio.sleep(0.1)
+
+
+async def change_since(client: AsyncClient, grant: Grant, amount: int, since: dt.datetime, name: str) -> None:
+    """Give a grant an amount from an earlier instant on, as the server does for a refund at Stripe."""
+    event = change_event(grant.account, "credits", grant.id, amount=amount, since_ns=to_ns(since), id=name)
+    granted(await done(client.ingest, event), "credits")
 
 
 class History:
@@ -126,7 +135,8 @@ class History:
             self._undo,
             self._undo,
         ]
-        steps += [self._grant, self._grant, self._refund] * self.has_debt + [self._mark] * self.has_marks
+        steps += [self._grant, self._grant, self._refund, self._late_refund] * self.has_debt
+        steps += [self._mark] * self.has_marks
         step = self._rng.choice(
             steps + [self._move] * may_join + [self._subscribe] * 8 * bool(self.subscribers)
         )
@@ -336,6 +346,27 @@ class History:
         await done(self.client.change_grant, grant.account, "credits", grant.id, amount=change.amount)
         self._trace(grant.account, "changes %s to %s", grant, change.amount)
         facts.new_amounts.append(change)
+        return True
+
+    async def _late_refund(self) -> bool:
+        """Give a one-time grant a new amount from an earlier instant on. A join may have moved it since."""
+        facts, rng = self.facts, self._rng
+        if not (found := [at for at, one in enumerate(facts.grants) if not one.every]):
+            return False
+        grant = facts.grants[position := rng.choice(found)]
+        time = self._time(grant.account).replace(minute=12) + len(facts.new_amounts) * TICK
+        change = NewAmount(max(time, grant.starts + SECOND), position, rng.choice((0, 0, 15, 60, 350)))
+        if change.time >= self.now or any(one.time == self.now for one in facts.moves):
+            return False
+        # The model knows neither a change after the move, nor a move of credits that come back.
+        if facts.moves and grant.account == facts.accounts[1]:
+            amounts = [grant.amount, *(one.amount for one in facts.new_amounts if one.grant == position)]
+            if change.time >= facts.moves[0].time or change.amount > min(amounts):
+                return False
+        await change_since(self.client, grant, change.amount, change.time, next(self._names))
+        self._trace(grant.account, "changes %s to %s from %s", grant, change.amount, change.time)
+        kept = [one for one in facts.new_amounts if one.grant != position or one.time < change.time]
+        facts.new_amounts[:] = [*kept, change]
         return True
 
     async def _mark(self) -> bool:

@@ -76,6 +76,7 @@ _OF_USAGE: Final = "usage."  # begins the keys of a reservation's properties tha
 # these two properties; the suffix makes them refuse the event instead.
 _MARKED: Final = ";marked"
 _PRICED: Final = ";priced"  # follows that suffix in an event that has a payment, for the same reason
+_DATED: Final = ";dated"  # precedes both in a change whose amount applies from `starts_at`
 _FIRST_DRAWS_MAX: Final = 16  # the limits of release 0.1.0
 _FIRST_PRICES_MAX: Final = 1_000
 _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
@@ -122,7 +123,7 @@ class Terms(NamedTuple):
 
     amount: int | None  # UNLIMITED: no limit; None, in a change: the amount stays
     every: Every | None
-    starts_ns: int | None  # None: the grant starts with the event that makes it
+    starts_ns: int | None  # of the grant, or in a change of its new amount; None: with the event
     expires_ns: int | None  # None: never; in a change: the expiry stays
     # The id of the grant that the event changes, in its typed form; empty: the event makes a grant.
     changes: bytes = b""
@@ -525,9 +526,13 @@ def change_event(
     paid: bool | None = None,
     label: str | None = None,
     payment: Payment | None = None,
+    since_ns: int | None = None,
     id: EventId,  # noqa: A002 - as in `Event`
 ) -> Event:
-    """Return the event that changes a grant. Omitted terms stay as they are. Raises as `grant_event`."""
+    """Return the event that changes a grant. Omitted terms stay as they are. Raises as `grant_event`.
+
+    With `since_ns`, the new amount replaces all amounts that the grant has had since that instant.
+    """
     properties = {"changes": encode_event_id(grant).hex()}
     if not isinstance(amount, msgspec.UnsetType):
         check_amount(amount)
@@ -537,6 +542,8 @@ def change_event(
     if not isinstance(expires_at, msgspec.UnsetType):
         expires_ns = TIME_END_NS if expires_at is None else instant_of_argument(expires_at)
         properties["expires_at"] = rfc3339(expires_ns)
+    if since_ns is not None:
+        properties |= {"starts_at": rfc3339(since_ns), "amount": properties.get("amount", "") + _DATED}
     _add_marks(properties, paid, label, payment)
     return _event(account, feature, 0, properties, id)
 
@@ -549,7 +556,6 @@ def revision_event(
     *,
     id: EventId,  # noqa: A002
     revises: int = -1,
-    payment: Payment | None = None,
 ) -> Event:
     """Return the event that changes a grant's original amount, as if it had always been the new amount.
 
@@ -561,7 +567,6 @@ def revision_event(
     }
     if revises >= 0:
         properties["revises"] = str(revises)
-    _add_marks(properties, None, None, payment)
     return _event(account, feature, 0, properties, id)
 
 
@@ -746,7 +751,8 @@ def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
         return None  # the event makes or ends a reservation, or moves debt
     every = properties.get("every")
     text = properties.get("amount", "")
-    amount_text, plus, overage_text = text.removesuffix(_PRICED).removesuffix(_MARKED).partition("+")
+    unmarked = text.removesuffix(_PRICED).removesuffix(_MARKED)
+    amount_text, plus, overage_text = unmarked.removesuffix(_DATED).partition("+")
     if value < 0 or (every is not None and every not in EVERY):
         return None
     try:
@@ -761,10 +767,12 @@ def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
         expires_ns = to_ns(properties["expires_at"]) if "expires_at" in properties else None
     except ValueError, InvalidRequestError:
         return None
+    is_dated = unmarked.endswith(_DATED)
+    if is_dated and (not changes or revised or amount is None or starts_ns is None):
+        return None
     if changes:
-        return Terms(
-            amount, None, None, expires_ns, changes, overage_max, revised, revises, is_paid, label, payment
-        )
+        terms = Terms(amount, None, starts_ns if is_dated else None, expires_ns, changes, overage_max)
+        return terms._replace(revised=revised, revises=revises, is_paid=is_paid, label=label, payment=payment)
     if payment is not None and (every is not None or amount == UNLIMITED):
         return None
     if expires_ns is not None and expires_ns <= (starts_ns or 0):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from itertools import dropwhile
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -18,7 +19,15 @@ from tallymark_api import limits
 from tallymark_api.stripe.changes import Change, change_of, is_plain_renewal
 from tallymark_api.stripe.objects import Event, PaymentIntent
 from tallymark_api.stripe.records import CURSOR, DAY_S, PROGRESS, Cursor
-from tallymark_api.stripe.signals import EVENT_TYPES, SUBSCRIPTION_EVENTS, Subject, is_payment, subjects_of
+from tallymark_api.stripe.returns import Outcome
+from tallymark_api.stripe.signals import (
+    EVENT_TYPES,
+    SUBSCRIPTION_EVENTS,
+    Subject,
+    is_payment,
+    outcome_in,
+    subjects_of,
+)
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
 
@@ -38,6 +47,7 @@ class _News(NamedTuple):
     change: Change | None = None
     unreadable: str = ""  # the id of a subscription that can't be read from the event
     is_payment: bool = False  # of its first subject
+    outcome: tuple[str, str] | None = None  # as `outcome_in` returns it
 
 
 class Feed:
@@ -70,6 +80,8 @@ class Feed:
         # By subscription: its customer, and the event's time.
         self._unreadable: dict[str, tuple[str, int]] = {}
         self._paid_s: dict[str, int] = {}  # when the latest checkouts and recharges were paid, by id
+        # For the latest payments: the outcomes of their refunds and disputes, by the ids of these.
+        self._outcomes: dict[str, dict[str, list[Outcome]]] = {}
         self._reading = asyncio.Lock()
 
     async def open(self) -> None:
@@ -117,7 +129,8 @@ class Feed:
         change = change_of(event)
         is_unreadable = change is None and event.type in SUBSCRIPTION_EVENTS
         unreadable = str(event.data.object.get("id")) if is_unreadable else ""
-        return _News(event.id, event.created, subjects_of(event), change, unreadable, is_payment(event))
+        facts = change, unreadable, is_payment(event), outcome_in(event)
+        return _News(event.id, event.created, subjects_of(event), *facts)
 
     def _add(self, news: _News) -> None:
         self.due |= dict.fromkeys(news.subjects)
@@ -125,6 +138,11 @@ class Feed:
             self._paid_s[news.subjects[0].id] = news.created
             if len(self._paid_s) > limits.STRIPE_SIGNALS_MAX:
                 del self._paid_s[next(iter(self._paid_s))]
+        if news.outcome is not None and news.subjects:
+            (name, status), own = news.outcome, self._outcomes.setdefault(news.subjects[0].id, {})
+            own[name] = sorted([*own.get(name, ()), Outcome(news.created, status)], key=attrgetter("time_s"))
+            if len(self._outcomes) > limits.STRIPE_SIGNALS_MAX:
+                del self._outcomes[next(iter(self._outcomes))]
         if news.change is not None:
             changes = self._changes.setdefault(news.change.after.customer, [])
             changes.append(news.change)
@@ -142,6 +160,10 @@ class Feed:
         """Return when a checkout or a recharge was paid: now, if neither a card nor an event tells."""
         now_s = self._now_s()  # Stripe's clock may be ahead
         return min((payment.paid_s if payment else None) or self._paid_s.get(subject) or now_s, now_s)
+
+    def outcomes_of(self, payment: str) -> dict[str, list[Outcome]]:
+        """Return what recent events tell of a payment's refunds and disputes, by the ids of these."""
+        return dict(self._outcomes.get(payment, {}))
 
     def changes_of(self, customer: str) -> list[Change]:
         """Return a customer's recent changes, except those of subscriptions with an unreadable event."""

@@ -125,7 +125,9 @@ class Owner:
         self._packs = Packs(client, reader, directory, links, feed, notices, coordinator, now_s, check)
         self._recharges = Recharges(client, directory, feed, notices, check)
         self._disputes = Disputes(client, reader, directory, coordinator, now_s, check)
-        self._payments = Payments(client, reader, self._packs, self._disputes, notices, coordinator, check)
+        self._payments = Payments(
+            client, reader, feed, self._packs, self._disputes, notices, coordinator, check
+        )
         self._is_open = False
         self._following = asyncio.Lock()  # held from a read of events to their effect
         self._compared_prices: dict[str, str] | None = None  # the plans' prices at the last comparison

@@ -6,11 +6,11 @@ from collections.abc import Container, Sequence
 
 from tallymark import AsyncClient, InvalidRequestError, NotFoundError, UnavailableError, internal
 from tallymark.answers.entitlements import granted
+from tallymark.answers.feature_usage import is_unknown_call
 from tallymark.answers.results import StoredEvent
-from tallymark_api.stripe.returns import Bought
+from tallymark_api.stripe.returns import Bought, end_of
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import UNLIMITED, grants_metric, is_of_join, terms_of
-from tallymark_protocol.errors import ErrorCode
 from tallymark_protocol.messages import (
     Entitlement,
     EntitlementResult,
@@ -40,7 +40,7 @@ async def find_grants(client: AsyncClient, stripe_id: str) -> list[PaidGrant]:
                 await internal.call(client, PaidGrantsFind(partition, stripe_id), PaidGrants, None)
             ).grants
         except InvalidRequestError as error:
-            if error.code != ErrorCode.MALFORMED:
+            if not is_unknown_call(error):
                 raise
             raise UnavailableError("a node doesn't know payments yet: finish the upgrade") from None
     return found
@@ -58,26 +58,24 @@ async def read_grant(client: AsyncClient, found: PaidGrant) -> Bought | None:
             if event.offset != found.offset or event.id is None or terms is None or terms.amount is None:
                 return None
             place = found.account_id, found.feature, event.id, event.offset, event.stored_at_ns // SECOND_NS
-            grant = Bought(
-                *place, terms.amount, terms.amount, terms.amount, is_changed=False, payment=found.payment
-            )
+            grant = Bought(*place, terms.amount, terms.amount, terms.amount, found.payment)
         elif (
             terms
             and terms.changes == encode_event_id(grant.id)
             and not is_of_join(encode_event_id(event.id or ""))
         ):
-            is_return = terms.payment is not None and terms.payment.returned is not None
-            if is_return and terms.revised:
-                grant = grant._replace(amount=grant.amount + terms.revised, is_changed=True)
+            if terms.payment is not None and terms.payment.returned is not None:
+                grant = grant._replace(followed_ns=terms.starts_ns or end_of(event.stored_at_ns // SECOND_NS))
             elif terms.amount is not None:
-                chosen = grant.chosen if is_return else terms.amount
-                grant = grant._replace(amount=terms.amount, chosen=chosen, is_changed=True)
+                former = *grant.formerly_chosen, (event.stored_at_ns, grant.chosen)
+                grant = grant._replace(chosen=terms.amount, formerly_chosen=former)
+            grant = grant if terms.amount is None else grant._replace(amount=terms.amount)
     return None if grant is None or UNLIMITED in {grant.bought, grant.chosen} else grant
 
 
-async def store_change(client: AsyncClient, feature: str, event: Event) -> None:
-    """Store an event that changes a grant, and never long after the call. Raises TallymarkError."""
-    granted(await internal.store_together(client, [event], None, is_brief=True), feature)
+async def store_change(client: AsyncClient, feature: str, *events: Event) -> None:
+    """Store all or none of a grant's changes, and never long after the call. Raises TallymarkError."""
+    granted(await internal.store_together(client, events, None, is_brief=True), feature)
 
 
 async def all_joins(coordinator: Coordinator) -> list[JoinRecord]:

@@ -15,16 +15,18 @@ from tallymark import AsyncClient, InvalidRequestError, NotFoundError, internal
 from tallymark_api import limits
 from tallymark_api.stripe import returns
 from tallymark_api.stripe.disputes import Disputes
+from tallymark_api.stripe.feed import Feed
 from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import Charge, Checkout, PaymentIntent
 from tallymark_api.stripe.packs import Packs
 from tallymark_api.stripe.paid_grants import all_joins, find_grants, read_grant, store_change
 from tallymark_api.stripe.records import PAYMENTS, PROGRESS, Following, Mismatch, PackGrant
-from tallymark_api.stripe.returns import Bought, Money
-from tallymark_protocol.definitions.features import change_event, revision_event
+from tallymark_api.stripe.returns import Bought, Change, Money
+from tallymark_protocol.definitions.features import change_event
 from tallymark_protocol.definitions.payments import Payment, Returned, is_stripe_id
 from tallymark_protocol.messages import ErasedGrantReturn, JoinCredit, PaidGrant, PaidGrants
-from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_protocol.model import Event
+from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
 from tallymark_protocol.values.money import divided
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
@@ -39,6 +41,10 @@ _UNASSIGNED: Final = (
 _UNCHANGED: Final = (
     "the payment was refunded, and its credits can't be taken back, because the grant's events are gone or "
     "an account was erased: lower the grant that has the credits now"
+)
+_LATE: Final = (
+    "money of the payment went back, or came back, on {}, and its grant changes only now, because that month "
+    "is sealed or its raw events are gone: check the bills since then"
 )
 _UNTAKEN: Final = (
     "the payment was refunded before the server followed such refunds, and its grant of {!r} still has the "
@@ -63,6 +69,7 @@ class Payments:
         self,
         client: AsyncClient,
         reader: StripeReader,
+        feed: Feed,
         packs: Packs,
         disputes: Disputes,
         notices: Notices,
@@ -72,6 +79,7 @@ class Payments:
         self.following = Following(0, is_caught_up=True)
         self._client = client
         self._reader = reader
+        self._feed = feed
         self._packs = packs
         self._disputes = disputes
         self._notices = notices
@@ -112,6 +120,7 @@ class Payments:
         if not is_stripe_id(name):
             disputes = await self._disputes.fetch({"charge": name})
             return await self._disputes.note(name, disputes, Charge(0, 0), [], is_taken_back=False)
+        outcomes = self._feed.outcomes_of(name)  # first, so that they are no newer than the objects
         checkouts = await self._reader.checkouts_paid_by(name)
         for checkout in checkouts:
             await self._packs.add_payments(checkout)
@@ -120,7 +129,8 @@ class Payments:
         if not found:
             return await self._disputes.note(name, disputes, Charge(0, 0), [], is_taken_back=False)
         intent = await self._reader.payment(name)
-        money = Money(intent.charge.amount, await self._reader.refunds({"payment_intent": name}), disputes)
+        refunds = await self._reader.refunds({"payment_intent": name})
+        money = Money(intent.charge.amount, refunds, disputes, outcomes)
         read = [await self._read(name, one, money) for one in found if not one.is_erased]
         grants = await self._priced([one for one in read if one], intent, checkouts)
         erased = [one for one in found if one.is_erased]
@@ -157,16 +167,15 @@ class Payments:
                 continue
             if grant is None:
                 place = known.account_id, known.feature, known.id, known.offset, 0
-                grant = Bought(
-                    *place, known.bought, known.amount, known.amount, is_changed=True, payment=found.payment
-                )
+                grant = Bought(*place, known.bought, known.amount, known.amount, found.payment)
             if known.is_lowered and grant.chosen == known.amount:
                 # Release 0.2.0 has lowered the grant without a note, or the events are gone.
                 lost = max(
                     money.charged - money.refunded - money.charged * known.amount // max(known.bought, 1), 0
                 )
                 noted = grant.payment.returned or Returned(money.refunded, lost, money.charged)
-                grant = grant._replace(chosen=known.bought, payment=grant.payment._replace(returned=noted))
+                payment = grant.payment._replace(returned=noted)
+                grant = grant._replace(chosen=known.bought, payment=payment, formerly_chosen=())
         return grant
 
     async def _priced(
@@ -183,18 +192,16 @@ class Payments:
                 payment = Payment(
                     price, None if price is None else intent.currency.upper(), paid_ns, intent.id
                 )
-                await self._store(grant, payment, grant.amount)
+                await self._store(grant, self._event(grant, payment))
                 grants[index] = grant._replace(payment=grant.payment.changed_by(payment))
         return grants
 
     async def _follow(self, name: str, grant: Bought, money: Money) -> Bought:
         """Change a grant, list what is left to a person, and return the changed grant."""
         since_s = self.following.since_s
-        if (change := returns.change_of(grant, money, since_s)) is not None:
-            await self._store(
-                grant, Payment(returned=change.returned), change.amount, is_from_start=change.is_from_start
-            )
-            grant = grant._replace(amount=change.amount)
+        if changes := returns.changes_of(grant, money, since_s):
+            await self._change(name, grant, changes)
+            grant = grant._replace(amount=changes[-1].amount)
         for unsure, text in ((returns.untaken, _UNTAKEN), (returns.unreturned, _UNRETURNED)):
             if unsure(grant, money, since_s):
                 await self._notices.add(
@@ -202,19 +209,34 @@ class Payments:
                 )
         return grant
 
-    async def _store(
-        self, grant: Bought, payment: Payment, amount: int, *, is_from_start: bool = False
-    ) -> None:
-        """Change a grant's payment and amount at once. Used credits stay covered, unless `is_from_start`."""
-        place, event_id = (grant.account_id, grant.feature, grant.id), internal.new_event_id(self._client)
-        if amount == grant.amount:
-            event = change_event(*place, payment=payment, id=event_id)
-        elif is_from_start:
-            event = revision_event(*place, amount - grant.amount, payment=payment, id=event_id)
-        else:
-            event = change_event(*place, amount=amount, payment=payment, id=event_id)
+    async def _change(self, name: str, grant: Bought, changes: Sequence[Change]) -> None:
+        """Store a grant's changes with their dates. If a date is refused, store the last change as of now."""
+        events = [self._event(grant, Payment(returned=one.returned), one) for one in changes]
+        try:
+            await self._store(grant, *events)
+        except InvalidRequestError:
+            if (since_ns := changes[0].since_ns) is None:
+                raise
+            last = changes[-1]._replace(since_ns=None)
+            await self._store(grant, self._event(grant, Payment(returned=last.returned), last))
+            if any(one.amount != grant.amount for one in changes):
+                text = _LATE.format(rfc3339(since_ns))
+                await self._notices.add(Mismatch("late_change", text, name, grant.account_id))
+
+    def _event(self, grant: Bought, payment: Payment, change: Change | None = None) -> Event:
+        return change_event(
+            grant.account_id,
+            grant.feature,
+            grant.id,
+            amount=msgspec.UNSET if change is None else change.amount,
+            payment=payment,
+            since_ns=None if change is None else change.since_ns,
+            id=internal.new_event_id(self._client),
+        )
+
+    async def _store(self, grant: Bought, *events: Event) -> None:
         self._check_owner()
-        await store_change(self._client, grant.feature, event)
+        await store_change(self._client, grant.feature, *events)
 
     async def _have_moved(self, erased: Sequence[PaidGrant]) -> bool:
         """Return whether a join has moved credits of an erased account, whose changes can't follow them."""
@@ -231,9 +253,7 @@ class Payments:
 
 
 def _without_events(grant: PaidGrant) -> Bought:
-    return Bought(
-        grant.account_id, grant.feature, "", grant.offset, 0, 0, 0, 0, is_changed=True, payment=grant.payment
-    )
+    return Bought(grant.account_id, grant.feature, "", grant.offset, 0, 0, 0, 0, grant.payment)
 
 
 def _record_of(grant: Bought) -> PackGrant:

@@ -2,16 +2,29 @@
 
 A grant keeps the part of its credits that the business's money still pays for, or less if somebody has set
 less. So a refund that fails, or a dispute that the bank reverses, gives the credits back.
+
+Each change applies from its time at Stripe. Stripe tells only the second, and the change applies from the end
+of that second, so that usage just before a refund stays covered.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from tallymark_api.stripe.objects import Checkout, Dispute, Refund
 from tallymark_protocol.definitions.payments import Payment, Returned
 from tallymark_protocol.model import EventId
+from tallymark_protocol.periods.instants import SECOND_NS
+
+
+class Outcome(NamedTuple):
+    """A refund's or a dispute's status according to an event. The object itself doesn't date its status."""
+
+    time_s: int
+    status: str
 
 
 class Bought(NamedTuple):
@@ -25,8 +38,14 @@ class Bought(NamedTuple):
     bought: int  # the first amount
     chosen: int  # the last amount that anything but a refund or a dispute has set
     amount: int
-    is_changed: bool  # whether any event has set another amount
     payment: Payment = Payment()
+    followed_ns: int = 0  # up to when the grant has followed the money
+    formerly_chosen: tuple[tuple[int, int], ...] = ()  # each earlier `chosen`, after the instant of its end
+
+    def at(self, time_ns: int) -> Bought:
+        """Return the grant with the amount that was chosen at an instant."""
+        earlier = (amount for end_ns, amount in self.formerly_chosen if time_ns < end_ns)
+        return self._replace(chosen=next(earlier, self.chosen))
 
 
 class Money(NamedTuple):
@@ -35,6 +54,7 @@ class Money(NamedTuple):
     charged: int
     refunds: Sequence[Refund]
     disputes: Sequence[Dispute] | None  # None: the key may not read disputes
+    outcomes: Mapping[str, Sequence[Outcome]] = {}  # by the refund's or dispute's id, those of recent events
 
     @property
     def refunded(self) -> int:
@@ -48,13 +68,47 @@ class Money(NamedTuple):
         opened, lost = amounts_of(self.disputes)
         return Returned(self.refunded, max(lost, min(noted.lost, lost + opened)), self.charged)
 
+    def since(self, time_ns: int) -> Money:
+        """Return the money without the outcomes before an instant, which a grant has followed already."""
+        later = {
+            name: [one for one in own if end_of(one.time_s) >= time_ns] for name, own in self.outcomes.items()
+        }
+        return self._replace(outcomes={name: own for name, own in later.items() if own})
+
+    def instants(self) -> list[int]:
+        """Return the known instants from which other money had gone back."""
+        later = [one.time_s for own in self.outcomes.values() for one in own]
+        return [end_of(time_s) for time_s in (*(one.created for one in self.refunds), *later)]
+
+    def at(self, time_ns: int, noted: Returned) -> Money:
+        """Return the refunds and disputes as they were at an instant after a grant's last note."""
+        refunds = [self._as_of(one, time_ns) for one in self.refunds if end_of(one.created) <= time_ns]
+        disputes = [
+            self._as_of(one, time_ns)
+            if one.id in self.outcomes or one.amount <= noted.lost
+            else replace(one, status="under_review")  # when it was decided is unknown
+            for one in self.disputes or ()
+        ]
+        return Money(self.charged, refunds, None if self.disputes is None else disputes)
+
+    def _as_of[T: (Refund, Dispute)](self, item: T, time_ns: int) -> T:
+        if not (outcomes := self.outcomes.get(item.id)):
+            return item
+        passed = [one.status for one in outcomes if end_of(one.time_s) <= time_ns]
+        return replace(item, status=passed[-1] if passed else "pending")
+
 
 class Change(NamedTuple):
     """What a grant is to get."""
 
     returned: Returned
     amount: int
-    is_from_start: bool  # whether the money went back before the grant was made
+    since_ns: int | None  # None: from now on
+
+
+def end_of(time_s: int) -> int:
+    """Return the end of a second, in nanoseconds."""
+    return (time_s + 1) * SECOND_NS
 
 
 def amounts_of(disputes: Sequence[Dispute]) -> tuple[int, int]:
@@ -76,17 +130,23 @@ def is_one_line(grants: Sequence[Bought], checkouts: Sequence[Checkout], charged
     return is_recharge or sum(one.payment.price or 0 for one in grants) >= charged
 
 
-def change_of(grant: Bought, money: Money, followed_s: int) -> Change | None:
-    """Return a grant's change; None if the grant has followed the money already.
+def changes_of(grant: Bought, money: Money, followed_s: int) -> list[Change]:
+    """Return the changes that a grant lacks, in time order. Each one replaces all amounts from its time on.
 
     `followed_s` is as for `untaken`.
     """
-    noted = grant.payment.returned or Returned(charged=money.charged)
-    if (returned := money.returned(noted)) == noted:
-        return None
-    amount = min(grant.chosen, returned.paid_part(grant.bought) + untaken(grant, money, followed_s))
-    times = [one.created for one in money.refunds] + [one.created for one in money.disputes or ()]
-    return Change(returned, amount, not grant.is_changed and max(times, default=0) < grant.stored_s)
+    returned = grant.payment.returned or Returned(charged=money.charged)
+    since_ns = max(grant.followed_ns, followed_s * SECOND_NS if grant.stored_s < followed_s else 0)
+    money = money.since(since_ns)
+    instants = [*money.instants(), *(end_ns for end_ns, _ in grant.formerly_chosen)]
+    found: list[Change] = []
+    for time_ns in (*sorted({max(one, since_ns) for one in instants}), None):
+        then, had = (money, grant) if time_ns is None else (money.at(time_ns, returned), grant.at(time_ns))
+        noted, returned = returned, then.returned(returned)
+        amount = min(had.chosen, returned.paid_part(grant.bought) + untaken(had, then, followed_s))
+        if returned != noted or (found and amount != found[-1].amount):
+            found.append(Change(returned, amount, time_ns))
+    return found
 
 
 def untaken(grant: Bought, money: Money, followed_s: int) -> int:

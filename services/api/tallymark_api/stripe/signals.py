@@ -61,6 +61,14 @@ def is_payment(event: Event) -> bool:
     return event.type == _RECHARGE_EVENTS[0]
 
 
+def outcome_in(event: Event) -> tuple[str, str] | None:
+    """Return the id and the new status of the dispute that an event closes, or of a refund that fails."""
+    name, status = map(event.data.object.get, ("id", "status"))
+    has_failed = event.type in _REFUND_EVENTS[1:] and status in ("failed", "canceled")
+    is_outcome = has_failed or event.type == "charge.dispute.closed"
+    return (name, status) if is_outcome and isinstance(name, str) and isinstance(status, str) else None
+
+
 def subjects_of(event: Event) -> list[Subject]:
     """Return what may have changed according to an event."""
     field = event.data.object.get

@@ -11,6 +11,8 @@ The new amount 500 is forwarded as 200. If a correction then voids the 300, the 
 from __future__ import annotations
 
 import re
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from msgspec import UNSET
@@ -128,9 +130,10 @@ def amount_beyond(used: int, change: GrantChange, changes: list[GrantChange]) ->
 async def store_copy(
     target: Grants, name: str, change: GrantChange, amount: int | None, copy_id: str
 ) -> bool:
-    """Give the grant `name` an amount, and the expiry and marks of a change. Return as `Grants.store`."""
+    """Give the grant `name` an amount, and a change's date, expiry and marks. Return as `Grants.store`."""
     expires_ns = change.terms.expires_ns
-    copy = change_event(
+    copy = partial(
+        change_event,
         target.account,
         target.feature,
         name,
@@ -144,4 +147,7 @@ async def store_copy(
         label=change.terms.label,
         id=copy_id,
     )
-    return await target.store(copy)
+    if change.terms.starts_ns is not None:
+        with suppress(InvalidRequestError):  # the target's raw events of that time are gone
+            return await target.store(copy(since_ns=change.terms.starts_ns))
+    return await target.store(copy())

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import json
+import re
 import subprocess
 import sys
 import time
@@ -241,7 +242,8 @@ async def test_a_refund_takes_back_what_is_left_also_after_a_join(scene):
     await scene.compare()
     assert (await scene.credits("trial"), await scene.credits("acme")) == (0, 405)
     changes = [one.subject async for one in client.operations.list() if one.kind == "grant_change"]
-    assert sorted(one.partition(": ")[2] for one in changes) == ["500, 50% paid back", "800, 20% paid back"]
+    described = sorted(re.sub(r"from 20\S+Z", "from then", one.partition(": ")[2]) for one in changes)
+    assert described == ["500, from then, 50% paid back", "800, from then, 20% paid back"]
     stripe.refund(bought)
     await scene.deliver()
     assert await scene.credits("acme") == 5

@@ -160,9 +160,9 @@ async def test_a_refund_and_a_lost_dispute_take_a_recharge_back_and_charge_nobod
 
 async def test_a_payment_that_is_refunded_before_it_is_heard_of_gives_nothing(shop):
     shop.stripe.refund(await pay(shop, await due(shop)))
-    await shop.use(300)
     shop.stripe.events.reverse()
     await shop.move("03-10 14:05")
+    await shop.use(300)
     assert (await shop.deliver(), await shop.balance()) == ([], (0, 200))
 
 

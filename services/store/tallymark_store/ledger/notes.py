@@ -42,6 +42,19 @@ class GrantAmountRevised(_Note, frozen=True, tag="revised"):
     skipped: int = 0  # the number of the grant's first `FormerTerms` that the revision doesn't change
 
 
+class AmountBackdated(_Note, frozen=True, tag="backdated"):
+    """A change has given a grant an amount for `[since_ns, until_ns)`, whatever its `FormerTerms` say.
+
+    A revision of that amount adds another note with the same `event`, which takes the first one's place.
+    """
+
+    grant: int
+    event: int  # the offset of the change
+    since_ns: int
+    until_ns: int  # when the change was stored, or when a join had moved the grant's credits before
+    amount: int
+
+
 class KeptWindow(_Note, frozen=True, tag="window"):
     """A grant's window that the account's first billing day didn't cut short, because it had usage."""
 
@@ -161,6 +174,7 @@ Note = (
     | LateSettlement
     | FormerTerms
     | GrantAmountRevised
+    | AmountBackdated
     | KeptWindow
     | SealedMonth
     | SealedMonthWithDebt
@@ -226,6 +240,7 @@ class Notes:
         N: (
             FormerTerms,
             GrantAmountRevised,
+            AmountBackdated,
             KeptWindow,
             SealedMonth,
             LateSettlement,
@@ -304,6 +319,10 @@ class Notes:
                     amount = revised_amount(one.amount, note.difference)
                     found[index] = msgspec.structs.replace(one, amount=amount)
         return found
+
+    def backdated_amounts(self, account: int, feature_index: int) -> dict[int, AmountBackdated]:
+        """Return a chain's backdated amounts as last revised, by the offsets of their changes, in order."""
+        return {one.event: one for one in self.of(account, feature_index, AmountBackdated)}
 
     def commit(self, end_offset: int) -> None:
         """Trim the undo log below `end_offset`, and free the dropped notes once there are many."""

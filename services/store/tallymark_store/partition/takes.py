@@ -139,7 +139,7 @@ def judge_grants(
         properties = parse_properties(single.properties)
         if "ends" not in properties:
             verdicts[event] = _judge_grant_change(
-                ledger, single, properties, feature_index, rules.version, append_ns
+                ledger, schemas, single, properties, feature_index, rules, append_ns
             )
         elif blocks is None or blocks.may_end(ledger, single.account, feature_index, properties, append_ns):
             verdicts[event] = _ACCEPTED  # the reservation may already have ended or expired
@@ -163,17 +163,19 @@ def _has_invalid_payment(terms: Terms, version: int, append_ns: int) -> bool:
 
 def _judge_grant_change(
     ledger: Ledger,
+    schemas: SchemaTable,
     event: SingleEvent,
     properties: dict[str, str],
     feature_index: int,
-    version: int,
+    rules: LogRules,
     append_ns: int,
 ) -> int:
-    terms = terms_of(event.value, properties)
+    terms, version = terms_of(event.value, properties), rules.version
     if (
         terms is None
         or not event.id
         or (terms.is_marked and version < V14_GRANT_MARKS)
+        or (terms.starts_ns is not None and version < V15_PAYMENTS)
         or _has_invalid_payment(terms, version, append_ns)
         or (terms.overage_max is not None and ledger.features[feature_index].tracking_uids is None)
     ):
@@ -183,6 +185,13 @@ def _judge_grant_change(
     )
     if row < 0:
         return int(Reason.UNKNOWN_GRANT)
+    if terms.starts_ns is not None:
+        since_ns = max(terms.starts_ns, int(ledger.tables.grants[row]["starts_ns"]))
+        if since_ns < rules.announced.sealed_ns:
+            return int(Reason.PERIOD_SEALED)
+        raw_ns = raw_events_since_ns(ledger, schemas, feature_index, append_ns)
+        if since_ns < raw_ns and ledger.needs_raw_events(event.account, feature_index, since_ns):
+            return int(Reason.INVALID_GRANT)
     if (payment := terms.payment) is not None:
         made = int(ledger.tables.grants[row]["offset"])
         if not ledger.is_priceable(event.account, feature_index, made):

@@ -135,11 +135,17 @@ class AccountGrants:
         for one in self._ledger.notes.former_terms(self.account, self.feature_index):
             terms = Terms(one.amount, one.overage_max, one.expires_ns)
             former.setdefault(one.grant, []).append((one.until_ns, terms))
+        backdated = self._ledger.notes.backdated_amounts(self.account, self.feature_index).values()
         for row in tables.chain(self.account, self.feature_index):
             *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
             if every != EVERY_DEFAULT and not every & EVERY_PLAN:
                 present = Terms(amount, int(tables.side_row(row)["overage_max"]), expires_ns)
-                yield ReplayGrant(offset, every, starts_ns, [*former.get(offset, ()), (TIME_END_NS, present)])
+                history = [*former.get(offset, ()), (TIME_END_NS, present)]
+                grant = ReplayGrant(offset, every, starts_ns, history)
+                for note in backdated if offset in former else ():
+                    if note.grant == offset:
+                        grant.set_amount(note.since_ns, note.until_ns, note.amount)
+                yield grant
 
     def _plan_grants(self) -> Iterator[ReplayGrant]:
         for plan in self._ledger.plan_grants(self.account, self.feature_index).values():

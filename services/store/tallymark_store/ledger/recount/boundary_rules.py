@@ -17,7 +17,7 @@ from tallymark_core.layouts import FeatureBoundaries
 from tallymark_protocol.definitions.features import EVERY_PLAN
 from tallymark_protocol.periods.zones import TIME_END_NS, ZoneTable
 from tallymark_store.ledger.grants.windows import NOTHING, DefaultAllowance, GrantWindows
-from tallymark_store.ledger.notes import FormerTerms
+from tallymark_store.ledger.notes import AmountBackdated, FormerTerms
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.replay_state import ReplayGrant
 from tallymark_store.ledger.rules.plan_grants import EVERY_CODES
@@ -127,6 +127,7 @@ def _store_chain_rules(ledger: LedgerState, first: int) -> None:
         instants = [0, *(step.start_ns for plan in plans for step in plan.steps[1:])]
         instants += ledger.late_settlement_bounds(account, feature_index)
         instants += [one.time_ns for one in ledger.notes.debt_moves(account, feature_index).values()]
+        instants += [one.since_ns for one in ledger.notes.of(account, feature_index, AmountBackdated)]
         rules = list(map(_instant_rule, [*instants, *(one.until_ns for one in former)]))
     if any(plan.has_own_windows for plan in plans):
         windows, rows = ledger.windows(account, feature_index), list(tables.chain(account, feature_index))

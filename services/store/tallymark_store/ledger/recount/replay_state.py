@@ -58,6 +58,14 @@ class ReplayGrant(msgspec.Struct):
         """Return the terms at an instant."""
         return self.terms[bisect_right(self.terms, time_ns, key=_until_of)][1]
 
+    def set_amount(self, since_ns: int, until_ns: int, amount: int) -> None:
+        """Replace the amount within `[since_ns, until_ns)`. Some terms must end at `until_ns`."""
+        split = sorted((dict(reversed(self.terms)) | {since_ns: self.terms_at(since_ns - 1)}).items())
+        self.terms = [
+            (end_ns, one._replace(amount=amount) if since_ns < end_ns <= until_ns else one)
+            for end_ns, one in split
+        ]
+
     def add(self, counter: WindowCounter) -> None:
         """Add the counter of a new window."""
         self.counters.append(counter)

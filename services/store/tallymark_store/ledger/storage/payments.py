@@ -15,7 +15,7 @@ class PaymentChange(NamedTuple):
     """What one event sets of a grant's payment."""
 
     grant: int  # the offset of the event that created the grant
-    time_ns: int  # the event's append time
+    time_ns: int  # the event's append time, or the earlier time from which its amount applies
     payment: Payment
 
 

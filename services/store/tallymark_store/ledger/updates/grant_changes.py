@@ -10,6 +10,7 @@ from itertools import takewhile
 from typing import Final
 
 import numpy as np
+from msgspec.structs import replace
 
 from tallymark_core.layouts import LedgerCounters
 from tallymark_core.library import core
@@ -32,6 +33,7 @@ from tallymark_protocol.definitions.takeovers import block_of, replaced_by
 from tallymark_store.fold.rules import V7_EXACT_REFUNDS, V14_DEBT, V14_FORWARDED_CHANGES, V15_TAKEOVERS
 from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
 from tallymark_store.ledger.notes import (
+    AmountBackdated,
     AmountForwarded,
     ChangeToForward,
     FormerTerms,
@@ -230,6 +232,8 @@ def _apply_change(
     grant = ledger.tables.grants[row]
     account, feature_index, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
     forwards = version >= V14_FORWARDED_CHANGES and not is_of_join(event_id)
+    if terms.starts_ns is not None and terms.amount is not None:
+        _backdate_amount(ledger, row, terms.starts_ns, terms.amount, offset, append_ns, position=position)
     if forwards and (terms.changes_credits or terms.revises >= 0) and was_moved_by_join(ledger, row):
         ledger.notes.add(ChangeToForward(offset, account, feature_index, made, offset + position))
         terms = terms._replace(amount=None)
@@ -238,7 +242,8 @@ def _apply_change(
     if (payment := terms.payment) is not None:
         if made not in ledger.payments.of(account):
             payment = _dated(payment, int(grant["starts_ns"]), append_ns)
-        ledger.payments.add(account, PaymentChange(made, append_ns, payment), offset)
+        time_ns = append_ns if terms.starts_ns is None else min(terms.starts_ns, append_ns)
+        ledger.payments.add(account, PaymentChange(made, time_ns, payment), offset)
     if terms.revised:
         _revise_grant(ledger, row, terms.revised, terms.revises if forwards else -1, offset)
         return
@@ -298,6 +303,23 @@ def _change_grant(
         grant["expires_ns"] = max(terms.expires_ns, was_until_ns) if has_v7_rules else terms.expires_ns
 
 
+def _backdate_amount(
+    ledger: LedgerState, row: int, since_ns: int, amount: int, offset: int, append_ns: int, *, position: int
+) -> None:
+    """Give a grant an amount from `since_ns` until now, or until a join has moved its credits."""
+    grant, notes = ledger.tables.grants[row], ledger.notes
+    account, feature_index, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
+    moves = {one.offset for one in notes.of(account, feature_index, GrantMoved) if one.grant == made}
+    former = [one for one in notes.of(account, feature_index, FormerTerms) if one.grant == made]
+    # A move from before rules version 13 is noted long after it has set the amount to 0.
+    until_ns = next((one.until_ns if one.amount else 0 for one in former if one.offset in moves), append_ns)
+    since_ns = max(since_ns, int(grant["starts_ns"]))
+    if since_ns < until_ns and ledger.is_recounted(feature_index):
+        event = offset + position
+        notes.add(AmountBackdated(offset, account, feature_index, made, event, since_ns, until_ns, amount))
+        ledger.make_stale(core.first_grant(ledger.tables.native, account, feature_index), offset)
+
+
 def _revise_grant(ledger: LedgerState, row: int, difference: int, revises: int, offset: int) -> None:
     """Retroactively change an amount of a grant, for the time until the grant's amount was next changed.
 
@@ -305,10 +327,13 @@ def _revise_grant(ledger: LedgerState, row: int, difference: int, revises: int, 
     """
     grant = ledger.tables.save_grant(offset, row)
     account, feature_index, made = int(grant["account"]), int(grant["feature"]), int(grant["offset"])
+    if (dated := ledger.notes.backdated_amounts(account, feature_index).get(revises)) and dated.grant == made:
+        ledger.notes.add(replace(dated, offset=offset, amount=revised_amount(dated.amount, difference)))
+        ledger.make_stale(core.first_grant(ledger.tables.native, account, feature_index), offset)
     forwarded = [one for one in ledger.notes.of(account, feature_index, AmountForwarded) if one.grant == made]
     start = {-1: 0, **{one.event: one.former_count for one in forwarded}}.get(revises)
     if start is None:
-        return  # the change came after the grant's move, and so has set no amount here
+        return  # the change came after the grant's move, and so has set no other amount here
     end = next((one.former_count for one in forwarded if one.event > revises), None)
     former = [one for one in ledger.notes.former_terms(account, feature_index) if one.grant == made][
         start:end
