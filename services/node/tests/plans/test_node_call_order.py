@@ -211,6 +211,29 @@ async def test_a_day_with_a_closed_bill_stays(business):
         assert await bills(shop, "acme", "04-02") == [("04-20 00:00", 900), ("05-20 00:00", 0)]
 
 
+@pytest.mark.parametrize("account", [None, "acme"])
+async def test_a_late_restart_adds_no_bill_to_a_closed_month(business, account):
+    async with business("02-01", *PLANS) as shop:
+        await shop.move_to("04-05")
+        await subscribe("starter", "02-17")(shop, "acme")
+        await shop.use("acme", 900, "03-18")
+        await shop.close_bills("2031-03", account=account)
+        await restart("pro", "03-20")(shop, "acme")
+        assert [one.state async for one in shop.bills("2031-03", account="acme")] == ["closed"]
+        april = [one async for one in shop.bills("2031-04", account="acme")]
+        assert sum(line.used for one in april for line in one.features) == 900
+
+
+async def test_a_first_subscription_with_a_billing_day_can_be_repeated_after_a_restart(business):
+    async with business("04-25", *PLANS) as shop:
+        first = subscribe("starter", "04-10", billing_day=31)
+        for step in (first, restart("pro", "04-20"), first):
+            await step(shop, "acme")
+        assert await balance(shop, "acme") == (5_000, at("05-20"))
+        with pytest.raises(InvalidRequestError, match="billing_day goes with"):
+            await subscribe("pro", "04-22", billing_day=31)(shop, "acme")
+
+
 async def test_a_closed_month_before_the_first_call_keeps_no_later_day(business):
     async with business("03-01", *PLANS) as shop:
         await shop.use("another", 1)

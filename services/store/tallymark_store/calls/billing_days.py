@@ -12,8 +12,8 @@ from typing import Final
 from tallymark_protocol import limits
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 from tallymark_protocol.periods.account_months import AccountMonths, Billing
-from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
-from tallymark_protocol.periods.boundaries import day_of, month_of
+from tallymark_protocol.periods.bill_periods import bill_at, line_ranges, month_bounds
+from tallymark_protocol.periods.boundaries import DAY_NS, day_of, month_of
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import ZoneTable, transitions
 from tallymark_store.calls.bills.stored_bills import last_closed_bill
@@ -88,7 +88,7 @@ class SubscriptionBillings:
             until_ns = _fixed_until(partition, account, from_ns, self._now_ns, self._sealing_ns)
             if until_ns <= from_ns:
                 closing_ns = _covering_cutoff_ns(
-                    partition, account, months, billing._replace(from_ns=from_ns)
+                    partition, account, months, billing._replace(from_ns=from_ns), self._now_ns
                 )
                 if closing_ns < from_ns:
                     return min(from_ns, at_once_ns)
@@ -161,12 +161,23 @@ def _stored_bills_end_ns(partition: Partition, account: int, from_ns: int) -> in
     return max([fold.bills.closed.latest_stored_end(account), *ends])
 
 
-def _covering_cutoff_ns(partition: Partition, account: int, earlier: AccountMonths, billing: Billing) -> int:
-    """If a new billing would create bills that a closing covers, return its latest cutoff; else -1."""
+def _covering_cutoff_ns(
+    partition: Partition, account: int, earlier: AccountMonths, billing: Billing, now_ns: int
+) -> int:
+    """If a new billing would create bills that a closing covers, return its latest cutoff; else -1.
+
+    The closing of one account has no cutoff. It counts as final once its month is over, because nobody
+    would close that month again, and invoice the new bill.
+    """
     closings, former = partition.fold.bills.closed.closings, partition.fold.billings.months_of(account)
     months = earlier.with_billing(billing)
     cut, first = bill_at(months, billing.from_ns - 1), bill_at(months, billing.from_ns)
     bills = [first] if cut.end_ns == bill_at(former, billing.from_ns - 1).end_ns else [cut, first]
+    last = last_closed_bill(partition.fold, account, former)
+    if last is not None and any(bill.month == last.month for bill in bills):
+        has_cutoff = any(one.covers(account, last) for one in closings.get(last.month, ()))
+        if not has_cutoff and month_bounds(last.month).end_ns + DAY_NS <= now_ns:
+            return now_ns
     covering = (one for bill in bills for one in closings.get(bill.month, ()) if one.covers(account, bill))
     return max((one.end.ended_ns for one in covering), default=-1)
 

@@ -98,7 +98,8 @@ class BillingRules:
                 f"the account's billing months are in {last.zone.name}: set its billing day to change the "
                 "time zone"
             )
-        if own.billing_day not in {0, last and last.day}:
+        then = months.billing_at(own.fact.announced_ns)  # a repeated call may follow a later restart
+        if own.billing_day not in {0, last and last.day, then and then.day}:
             raise InvalidRequestError(
                 "billing_day goes with an account's first subscription, or with a change that starts a new "
                 "month: set the account's billing day instead"
