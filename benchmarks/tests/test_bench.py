@@ -18,6 +18,7 @@ from click.testing import CliRunner
 from tests.plugins.tiers import rest_for_release
 
 from tallymark import AsyncClient
+from tallymark_bench import recharge_costs
 from tallymark_bench.command import main
 from tallymark_bench.harness.figures import Options
 from tallymark_bench.harness.server_readings import Probe, Reading
@@ -301,6 +302,13 @@ def test_the_first_takes_of_idle_accounts_are_measured() -> None:
     result = CliRunner().invoke(idle_accounts.main, ["--accounts", "200"])
     assert result.exit_code == 0, result.output
     assert [line.split(":")[0] for line in result.output.splitlines()] == ["active", "idle for a year"]
+
+
+@pytest.mark.release
+def test_the_costs_of_recharges_are_measured() -> None:
+    result = CliRunner().invoke(recharge_costs.main, ["--accounts", "100", "--rounds", "1"])
+    assert result.exit_code == 0, result.output
+    assert [" with rules, ratio " in line for line in result.output.splitlines()] == [True] * 5
 
 
 def test_a_soak_judges_the_turns_of_its_load_and_says_what_ran(tmp_path: Path) -> None:
