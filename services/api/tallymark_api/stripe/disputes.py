@@ -163,9 +163,9 @@ class Disputes:
         self._is_forbidden = disputes is None
         return disputes
 
-    def grants_of(self, payment: str) -> list[PackGrant]:
-        """Return the grants in a payment's record."""
-        return self._payments[payment].grants if payment in self else []
+    def record_of(self, payment: str) -> DisputedPayment | None:
+        """Return a payment's record, if it has one."""
+        return self._payments.get(payment)
 
     async def note(
         self,

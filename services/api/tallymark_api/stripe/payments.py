@@ -162,12 +162,18 @@ class Payments:
     async def _read(self, name: str, found: PaidGrant, money: Money) -> Bought | None:
         """Return a grant by its events, and by the record of its dispute, which outlasts them."""
         grant = await read_grant(self._client, found)
-        for known in self._disputes.grants_of(name):
+        if (record := self._disputes.record_of(name)) is None:
+            return grant
+        for known in record.grants:
             if (known.account_id, known.offset) != (found.account_id, found.offset) or not known.id:
                 continue
             if grant is None:
                 place = known.account_id, known.feature, known.id, known.offset, 0
                 grant = Bought(*place, known.bought, known.amount, known.amount, found.payment)
+            if not grant.followed_ns and (known.is_lowered or not grant.stored_s):
+                # No event says which steps the grant has followed, so only the latest one gets its date.
+                noted_ns = returns.end_of(record.changed_s)
+                grant = grant._replace(followed_ns=max([noted_ns, *money.instants()]))
             if known.is_lowered and grant.chosen == known.amount:
                 # Release 0.2.0 has lowered the grant without a note, or the events are gone.
                 lost = max(

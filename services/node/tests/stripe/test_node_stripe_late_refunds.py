@@ -4,9 +4,12 @@ Acme is on Pro, has used the month's $20, and buys $10 of credits on 11 March. A
 """
 
 from decimal import Decimal
+from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
+
+from tallymark_api.stripe import payments
 
 from .shop_site import CENT, running
 from .stripe_site import at
@@ -95,6 +98,27 @@ async def test_a_dispute_takes_the_credits_from_its_loss_until_its_reversal(shop
     await day("03-16")
     await shop.use(400)
     assert await caught_up(shop) == (500, 200)
+
+
+async def test_a_grant_whose_events_are_gone_repeats_no_earlier_step(shop, monkeypatch):
+    """The record of the dispute still has the grant, but doesn't say what it has followed."""
+    dispute = shop.stripe.dispute(shop.bought, 50)
+    await shop.deliver()
+    await shop.move("03-12")
+    shop.stripe.refund(shop.bought, 20)
+    await shop.deliver()
+    await use(shop, 700, "03-13")
+    await shop.move("03-14")
+    shop.stripe.close_dispute(dispute, is_won=False)
+    await shop.deliver()
+    for time in ("03-15", "03-16"):  # the server's cursor passes the loss
+        await shop.move(time)
+        await shop.compare()
+    monkeypatch.setattr(payments, "read_grant", AsyncMock(return_value=None))
+    await shop.restart()
+    shop.stripe.refund(shop.bought, 10)
+    await shop.deliver()
+    assert await caught_up(shop) == (0, 0)
 
 
 async def test_a_grant_that_somebody_lowers_after_a_refund_keeps_both_times(shop, day):
