@@ -105,6 +105,18 @@ async def test_a_second_product_that_is_reported_late_takes_a_renewals_bill_back
             assert (await shop.query_realtime(account, "calls")).total == 30
 
 
+async def test_a_second_product_that_is_scheduled_after_a_renewal_never_takes_its_bill_back(business):
+    async with business("04-25", *PLANS) as shop:
+        for step in (
+            subscribe("starter", "04-01"),
+            restart("starter", "04-20 09:00"),
+            subscribe("voice", "05-15"),
+            subscribe("extra", "04-10"),  # which decides the renewal again
+        ):
+            await step(shop, "acme")
+        assert await bills(shop, "acme", "04-01") == [("04-01 00:00", 0), ("04-20 09:00", 0)]
+
+
 async def test_the_first_payment_after_a_trial_sets_the_billing_day(business):
     async with business("04-25", *PLANS) as shop:
         steps = subscribe("pro", "04-01", trial_days=14), subscribe("starter", "04-12 08:00", is_anchor=True)

@@ -160,7 +160,9 @@ class BillingRules:
             if first is None or not self._schedule.is_base_plan(first.subscriptions()[0]):
                 continue
             facts = self._schedule.stored_facts(group) if first.start_ns > time_ns else ()
-            if not any(isinstance(each, Start) and each.announced_ns == first.start_ns for each in facts):
+            starts = (each for each in facts if isinstance(each, Start))
+            calls = (each.announced_ns for each in starts if first.start_ns in {each.due, each.announced_ns})
+            if min(calls, default=time_ns) <= time_ns:
                 return True
         return False
 
