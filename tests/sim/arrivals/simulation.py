@@ -172,6 +172,8 @@ class ArrivalSimulation(RoundSimulation):
         bills = await self._bills(account)
         for (own, end), closed in self._closed.items():
             found = next((one for one in bills if one.period.end == end), None)
+            if found is None and _is_omitted(closed, bills):
+                continue
             if own == account and (found is None or _lines(found) != _lines(closed)):
                 raise SimulationError(f"ORDER-4: the closed bill of {account} was {closed}, and is {found}")
         used = sum(one.value for one in history.steps if isinstance(one, Usage) and one.metric == "sum")
@@ -251,6 +253,13 @@ def _without_billing_options(step: Step) -> Step:
     if not isinstance(step, Call) or step.name != "subscribe":
         return step
     return step._replace(options=step.options | {"billing_day": None, "time_zone": None})
+
+
+def _is_omitted(bill: Bill, bills: list[Bill]) -> bool:
+    """Return whether `bills.md` omits a bill: it is empty, and a first subscription's has the same month."""
+    is_before = any((one.period.start, one.month) == (bill.period.end, bill.month) for one in bills)
+    is_subscribed = not all(one.is_default for one in bill.plans)
+    return is_before and not (is_subscribed or bill.usage or bill.features or bill.adjustments)
 
 
 def _lines(bill: Bill) -> tuple[object, ...]:
