@@ -416,3 +416,25 @@ def test_a_month_that_one_recount_cuts_short_and_sheds_leaves_no_usage_in_the_ne
     ended, _ = run.ended.month_at(0, 0, cut_ns - 1)
     assert (ended.end_ns, ended.included) == (cut_ns, 32)  # at a rate of 2
     assert run.ended.month_at(0, 0, cut_ns) is None
+
+
+def test_a_month_that_is_cut_short_into_a_shed_utc_month_keeps_its_usage():
+    run = History(1, sheds=True)
+    month = month_bounds(month_number(BASE) + 1)
+    run.now, run.recounts = month.start_ns + 10 * DAY, False
+    run.call(Subscribe(0, "plain"))
+    run.send(0, 1)
+    run.now = month.start_ns + 20 * DAY
+    run.write(SetBilling(0, run.now, 21, UTC))
+    run.send(0, 16)
+    run.now = month.end_ns + DAY
+    run.send(0, 3)
+    cut_ns, run.now = month.start_ns + 25 * DAY, month.end_ns + 40 * DAY
+    run.replayed(0, last_month=month_number(cut_ns))
+    assert run.ledger.shed.of(0, 0).point.time_ns == month.start_ns + 20 * DAY
+    run.write(SetBilling(0, cut_ns, 26, UTC, run.now))
+    run.recount()
+    run.replayed(0, last_month=month_number(cut_ns) + 1)
+    assert run.ledger.shed.of(0, 0).point.time_ns > cut_ns
+    ended, _ = run.ended.month_at(0, 0, cut_ns - 1)
+    assert (ended.end_ns, ended.included) == (cut_ns, 32)  # at a rate of 2

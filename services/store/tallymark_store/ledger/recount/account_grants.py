@@ -14,6 +14,7 @@ from typing import Final
 
 from tallymark_protocol.definitions.features import EVERY_DEFAULT, EVERY_PLAN, replaces_default
 from tallymark_protocol.periods.anchors import REMAINDER_NS
+from tallymark_protocol.periods.bill_periods import month_bounds
 from tallymark_protocol.periods.boundaries import Period, month_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, PlanState
@@ -465,7 +466,13 @@ class AccountGrants:
         self._suspended_unopened = [one for one in self._suspended_unopened if one.offset not in saved]
 
     def is_point_valid(self, point: StartingPoint) -> bool:
-        """Return whether a starting point is still valid: nothing before it was changed retroactively."""
+        """Return whether a starting point is still valid: nothing before it was changed retroactively.
+
+        A later billing month that is cut short must not end in the point's UTC month either, because readers
+        look for it in that month's record.
+        """
+        if self._months.billings and self.month_at(month_bounds(point.month).end_ns).start_ns > point.time_ns:
+            return False
         return point.terms == self.digest_before(point.time_ns)
 
     def digest_before(self, time_ns: int) -> bytes:
