@@ -204,13 +204,14 @@ async def test_a_reset_of_the_billing_cycle(site):
     assert (await site.left(), await resets(site)) == (1_000, "04-20 09:00")
 
 
-@pytest.mark.parametrize(("prorates", "carried"), [(True, 500 - 100), (False, 900)])
+@pytest.mark.parametrize(("prorates", "carried"), [(True, 400), (False, 900)])
 async def test_a_reset_with_a_rollover(site, prorates, carried):
     made = await site.subscribe({"price_saver": 1})
     await site.use(100)
     await go(site, "03-26 02:00")
     await change(site, made, restarts=True, prorates=prorates)
-    assert await site.left() == 1_000 + carried in {1_400, 1_900}
+    assert await site.left() == 1_000 + carried == (1_400 if prorates else 1_900)
+    assert carried == (500 if prorates else 1_000) - 100
 
 
 async def test_a_second_subscription_for_one_day(site):

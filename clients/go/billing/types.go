@@ -674,7 +674,7 @@ type RechargeRule struct {
 	PausedBy string `json:"paused_by"`
 	// How many recharges in a row have failed.
 	Failures int
-	// After a failure, the earliest time for the next recharge.
+	// No recharge is due earlier: after a failure, or a "paid_at" ahead.
 	RetryAt time.Time `json:"retry_at"`
 }
 

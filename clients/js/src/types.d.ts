@@ -674,7 +674,7 @@ export interface RechargeRule {
   pausedBy: "failures" | "join" | "restore" | null;
   /** How many recharges in a row have failed. */
   failures: number;
-  /** After a failure, the earliest time for the next recharge. */
+  /** No recharge is due earlier: after a failure, or a `paid_at` ahead. */
   retryAt: string | null;
 }
 
