@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+FAILED_REFUND: Final = ("failed", "canceled")  # the statuses of a refund that has paid nothing back
 RECHARGE_KEY: Final = "tallymark_recharge"  # in a payment's metadata
 _CLOSED: Final = frozenset({"won", "lost", "warning_closed", "prevented"})  # states of a dispute
 
@@ -318,7 +319,7 @@ class Refund(msgspec.Struct, frozen=True):
     @property
     def has_failed(self) -> bool:
         """Whether the money has stayed with the business, or has come back to it."""
-        return self.status in {"failed", "canceled"}
+        return self.status in FAILED_REFUND
 
 
 class EventData(msgspec.Struct, frozen=True):

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_api.stripe.objects import RECHARGE_KEY, Event
+from tallymark_api.stripe.objects import FAILED_REFUND, RECHARGE_KEY, Event
 from tallymark_protocol.errors import InvalidRequestError
 
 CUSTOMER: Final = "customer"
@@ -64,7 +64,7 @@ def is_payment(event: Event) -> bool:
 def outcome_in(event: Event) -> tuple[str, str] | None:
     """Return the id and the new status of the dispute that an event closes, or of a refund that fails."""
     name, status = map(event.data.object.get, ("id", "status"))
-    has_failed = event.type in _REFUND_EVENTS[1:] and status in ("failed", "canceled")
+    has_failed = event.type in _REFUND_EVENTS[1:] and status in FAILED_REFUND
     is_outcome = has_failed or event.type == "charge.dispute.closed"
     return (name, status) if is_outcome and isinstance(name, str) and isinstance(status, str) else None
 
