@@ -119,6 +119,11 @@ GO: Final = {
     "Recharge": GoType("RechargeDocument"),
     "RechargeRule": GoType("RechargeRuleDocument"),
     "RechargeState": GoType("RechargeStateDocument"),
+    "CreditMovement": GoType("CreditMovement"),
+    "RollForward": GoType("RollForwardDocument"),
+    "RollForwardDebt": GoType("RollForwardDebt"),
+    "RollForwardFeature": GoType("RollForwardFeature"),
+    "RollForwardLine": GoType("RollForwardLine"),
     "RemoveCapRequest": GoType("RemovedCap", tags={"by_customer": "by_customer"}),
     "SetCapRequest": GoType(
         "NewCap", types={"expires_at": "time.Time"}, tags={"expires_at": "-", "by_customer": "by_customer"}
@@ -206,6 +211,11 @@ TYPESCRIPT: Final = {
     "Plan": TsType("PlanDocument"),
     "PlanLine": TsType("PlanLine"),
     "Recharge": TsType("RechargeDocument"),
+    "CreditMovement": TsType("CreditMovement"),
+    "RollForward": TsType("RollForwardDocument"),
+    "RollForwardDebt": TsType("RollForwardDebt"),
+    "RollForwardFeature": TsType("RollForwardFeature"),
+    "RollForwardLine": TsType("RollForwardLine"),
     "RechargeRule": TsType("RechargeRuleDocument"),
     "RechargeState": TsType("RechargeStateDocument"),
     "RechargeTerms": TsType("NewRechargeRule", "account feature"),

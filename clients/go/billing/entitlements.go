@@ -38,3 +38,24 @@ func (c *Client) PaidCredits(ctx context.Context, feature, month string) (PaidCr
 	_, err := c.call(ctx, http.MethodGet, "/v1/paid-credits", query, nil, &credits)
 	return credits, err
 }
+
+// RollForwardRequest chooses a roll-forward.
+type RollForwardRequest struct {
+	Month     string // A calendar month, such as "2026-11" or "last-month".
+	Feature   string // Empty: all features.
+	ByAccount bool   // Whether each account has its own lines, with the movements of each grant.
+}
+
+// RollForward returns how the paid credits have changed in a calendar month, in money.
+func (c *Client) RollForward(ctx context.Context, request RollForwardRequest) (RollForward, error) {
+	query := url.Values{"month": {request.Month}}
+	if request.Feature != "" {
+		query.Set("feature", request.Feature)
+	}
+	if request.ByAccount {
+		query.Set("by_account", "true")
+	}
+	var found RollForward
+	_, err := c.call(ctx, http.MethodGet, "/v1/roll-forward", query, nil, &found)
+	return found, err
+}

@@ -382,6 +382,22 @@ type Correction struct {
 	RevertedAt time.Time `json:"reverted_at"`
 }
 
+// CreditMovement: A change of paid credits. Amounts are text in units.
+type CreditMovement struct {
+	// One of "bought", "expired", "lost", "moved", "refunded", "used", "written_off".
+	Kind string
+	// In which it happened, such as 2026-11. Empty: over a year earlier.
+	Month string
+	// Negative if less is owed.
+	Amount string
+	// For one grant: when it was paid, or when its money last went back.
+	Time time.Time
+	// For one grant: its label.
+	Label string
+	// For one grant: the id of its PaymentIntent.
+	StripeID string `json:"stripe_id"`
+}
+
 // Decision: Whether a take or a reservation is allowed. A refusal is no error. Amounts are text in units.
 type Decision struct {
 	Allowed bool
@@ -698,6 +714,68 @@ type RemoveCapRequest struct {
 	ByCustomer bool `json:"by_customer"`
 	// End only a cap with "expires_at". The cap that it replaced holds again.
 	Temporary bool `json:"temporary,omitempty"`
+}
+
+// RollForward: How the paid credits have changed in a calendar month, in money.
+type RollForward struct {
+	// Such as 2026-11.
+	Month string
+	// Whether a closing has stored the month, which then never changes.
+	IsFinal bool `json:"is_final"`
+	// Those that have paid credits or debt.
+	Features []RollForwardFeature
+}
+
+// RollForwardDebt: Debt, in the feature's unit. It is no part of the paid credits. Amounts are text in
+// units.
+type RollForwardDebt struct {
+	// Empty: all accounts.
+	Account string
+	// At the month's end.
+	Open string
+	// In the month, by erasures.
+	WrittenOff string `json:"written_off"`
+}
+
+// RollForwardFeature: A feature's part of a roll-forward.
+type RollForwardFeature struct {
+	Feature string
+	Unit    string
+	// The calendar month in the feature's time zone.
+	Period  Period
+	IsFinal bool `json:"is_final"`
+	// Why the month can't be told. It then has no lines and no debts.
+	Unknown string
+	Lines   []RollForwardLine
+	Debts   []RollForwardDebt
+}
+
+// RollForwardLine: The paid credits of one feature and currency. The amounts from Opening on add up to
+// Closing. Amounts are text in units.
+type RollForwardLine struct {
+	// Empty: all accounts.
+	Account string
+	// The account that has bought the credits, if a join has moved them.
+	BoughtBy string `json:"bought_by"`
+	// Empty: the grants have no price, and the amounts are in the feature's unit.
+	Currency string
+	Opening  string
+	Bought   string
+	// With the debt that credits have paid. Positive if refunds have taken more use back.
+	Used     string
+	Expired  string
+	Refunded string
+	// In disputes.
+	Lost string
+	// What erased accounts had left.
+	WrittenOff string `json:"written_off"`
+	// By joins and separations. It is 0 for all accounts.
+	Moved string
+	// Of earlier months, which were final.
+	Corrections string
+	Closing     string
+	// What the amounts consist of. Corrections have an earlier month.
+	Movements []CreditMovement
 }
 
 // Rollover: Carries what a month or a year leaves into the following ones. Amounts are text in units.

@@ -533,6 +533,10 @@ export class Client {
     return this.#get("/v1/paid-credits", { feature, month });
   }
 
+  async rollForward(month, { feature, byAccount } = {}) {
+    return this.#get("/v1/roll-forward", { month, feature, by_account: byAccount });
+  }
+
   async closeBills(account, month, options = {}) {
     return this.#write("/v1/bills/close", { document: { account: accountText(account), month } }, options);
   }

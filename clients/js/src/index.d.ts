@@ -2,7 +2,7 @@
 
 import type {
   Alert, Allowance, Backdating, BalanceHistory, Bill, Cap, CapState, ChangeKind, ChangeSubscriptionOptions, Closed, Correction, CorrectionEffect, Entitlement,
-  Every, Feature, Limit, Metric, MigrateOptions, Migration, PaidCredits, Period, Plan, RechargeState, RechargeTerms, Spend, SubscribeOptions, Subscription,
+  Every, Feature, Limit, Metric, MigrateOptions, Migration, PaidCredits, Period, Plan, RechargeState, RechargeTerms, RollForward, Spend, SubscribeOptions, Subscription,
   Taken, Totals, Usage, Voided, WhatIf, WhatIfOptions,
 } from "./types.js";
 
@@ -446,6 +446,8 @@ export class Client {
   balanceHistory(account: Account, feature: string, period?: string): Promise<BalanceHistory>;
   /** Returns what all accounts have left of paid grants: now, or at the end of a calendar month such as "2026-11". */
   paidCredits(feature: string, month?: string): Promise<PaidCredits>;
+  /** Returns how the paid credits have changed in a calendar month such as "2026-11", in money. With `byAccount`, each account has its own lines. */
+  rollForward(month: string, options?: { feature?: string | undefined; byAccount?: boolean | undefined }): Promise<RollForward>;
   /** Closes a month's bills whose periods have ended. A null account selects all accounts. A closed bill never changes. */
   closeBills(account: Account | null, month: string, options?: WriteOptions): Promise<Closed>;
 

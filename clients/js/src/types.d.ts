@@ -655,6 +655,81 @@ export interface Recharge {
   isOverdue: boolean;
 }
 
+/** A change of paid credits. */
+export interface CreditMovement {
+  kind: "bought" | "expired" | "lost" | "moved" | "refunded" | "used" | "written_off";
+  /** In which it happened, such as 2026-11. Null: over a year earlier. */
+  month: string | null;
+  /** Negative if less is owed. */
+  amount: Exact;
+  /** For one grant: when it was paid, or when its money last went back. */
+  time: string | null;
+  /** For one grant: its label. */
+  label: string | null;
+  /** For one grant: the id of its PaymentIntent. */
+  stripeId: string | null;
+}
+
+/** How the paid credits have changed in a calendar month, in money. */
+export interface RollForward {
+  /** Such as 2026-11. */
+  month: string;
+  /** Whether a closing has stored the month, which then never changes. */
+  isFinal: boolean;
+  /** Those that have paid credits or debt. */
+  features: RollForwardFeature[];
+}
+
+/** Debt, in the feature's unit. It is no part of the paid credits. */
+export interface RollForwardDebt {
+  /** Null: all accounts. */
+  account: string | null;
+  /** At the month's end. */
+  open: Exact;
+  /** In the month, by erasures. */
+  writtenOff: Exact;
+}
+
+/** A feature's part of a roll-forward. */
+export interface RollForwardFeature {
+  feature: string;
+  unit: string | null;
+  /** The calendar month in the feature's time zone. */
+  period: Period;
+  isFinal: boolean;
+  /** Why the month can't be told. It then has no lines and no debts. */
+  unknown: string | null;
+  lines: RollForwardLine[];
+  debts: RollForwardDebt[];
+}
+
+/** The paid credits of one feature and currency. The amounts from `opening` on add up to `closing`. */
+export interface RollForwardLine {
+  /** Null: all accounts. */
+  account: string | null;
+  /** The account that has bought the credits, if a join has moved them. */
+  boughtBy: string | null;
+  /** Null: the grants have no price, and the amounts are in the feature's unit. */
+  currency: string | null;
+  opening: Exact;
+  bought: Exact;
+  /** With the debt that credits have paid. Positive if refunds have taken more use back. */
+  used: Exact;
+  expired: Exact;
+  refunded: Exact;
+  /** In disputes. */
+  lost: Exact;
+  /** What erased accounts had left. */
+  writtenOff: Exact;
+  /** By joins and separations. It is 0 for all accounts. */
+  moved: Exact;
+  /** Of earlier months, which were final. */
+  corrections: Exact;
+  closing: Exact;
+  /** What the amounts consist of. Corrections have an earlier month. */
+  movements: CreditMovement[];
+}
+
 /** When an account buys credits of a feature. Money is in its currency's units, such as dollars. */
 export interface RechargeRule {
   /** Usage that leaves less makes a recharge due. */

@@ -52,6 +52,13 @@ from tallymark.answers.results import (
     Totals,
     Usage,
 )
+from tallymark.answers.roll_forward import (
+    CreditMovement,
+    RollForward,
+    RollForwardDebt,
+    RollForwardFeature,
+    RollForwardLine,
+)
 from tallymark.answers.spend import Spend, SpendRow
 from tallymark.answers.subscriptions import AllowanceChange, Migration, ScheduledChange, Subscription
 from tallymark.answers.what_if import (
@@ -205,6 +212,7 @@ __all__ = [
     "Correction",
     "CorrectionEffect",
     "Corrections",
+    "CreditMovement",
     "Customer",
     "Customers",
     "DeadLetter",
@@ -271,6 +279,10 @@ __all__ = [
     "RefusedEvent",
     "Rejection",
     "Renewed",
+    "RollForward",
+    "RollForwardDebt",
+    "RollForwardFeature",
+    "RollForwardLine",
     "Rollover",
     "Rows",
     "ScheduledChange",

@@ -1,4 +1,4 @@
-"""The JSON documents for a grant, for recharges, and for the history of a balance."""
+"""The JSON documents for a grant, for recharges, for the history of a balance, and for the roll-forward."""
 
 from __future__ import annotations
 
@@ -81,3 +81,35 @@ class RechargeStateDocument(msgspec.Struct):
 
     rule: RechargeRuleDocument | None
     open: RechargeDocument | None
+
+
+@mirrors(tallymark.CreditMovement)
+class CreditMovement(msgspec.Struct):
+    """A change of paid credits."""
+
+
+@mirrors(tallymark.RollForwardLine)
+class RollForwardLine(msgspec.Struct):
+    """The paid credits of one feature and currency. The amounts from `opening` on add up to `closing`."""
+
+    movements: list[CreditMovement]
+
+
+@mirrors(tallymark.RollForwardDebt)
+class RollForwardDebt(msgspec.Struct):
+    """Debt, in the feature's unit. It is no part of the paid credits."""
+
+
+@mirrors(tallymark.RollForwardFeature)
+class RollForwardFeature(msgspec.Struct):
+    """A feature's part of a roll-forward."""
+
+    lines: list[RollForwardLine]
+    debts: list[RollForwardDebt]
+
+
+@mirrors(tallymark.RollForward)
+class RollForwardDocument(msgspec.Struct):
+    """How the paid credits have changed in a calendar month, in money."""
+
+    features: list[RollForwardFeature]

@@ -339,6 +339,10 @@ RULES = {
     ),
     "GET /v1/balance-history/export": Rule("r", "m", "?feature=plan&month=2026-11"),
     "GET /v1/paid-credits": Rule("r", "m", "?feature=plan", None, lambda c: c.paid_credits("plan")),
+    "GET /v1/roll-forward": Rule(
+        "r", "m", "?feature=plan&month=2026-11", None, lambda c: c.roll_forward("2026-11", "plan")
+    ),
+    "GET /v1/roll-forward/export": Rule("r", "m", "?feature=plan&month=2026-11"),
     "GET /v1/refusals": Rule(
         "r", "am", "?account=acme&feature=plan", None, lambda c: c.refusals("acme", "plan")
     ),

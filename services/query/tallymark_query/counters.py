@@ -16,6 +16,7 @@ from tallymark_protocol.messages import (
     QueryPaidCredits,
     QueryRealtime,
     QueryRealtimeEach,
+    QueryRollForward,
     QuerySpend,
     QuerySpendTop,
     QueryStatement,
@@ -43,6 +44,7 @@ KINDS: dict[type[Call], str] = {
     QuerySpendTop: "spend",
     QueryBalances: "bills",
     QueryPaidCredits: "bills",
+    QueryRollForward: "bills",
 }
 
 

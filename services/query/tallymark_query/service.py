@@ -65,6 +65,7 @@ from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.comparisons import compare
 from tallymark_query.counters import QueryCounters
 from tallymark_query.joined_reads import JoinedReads
+from tallymark_query.roll_forwards.calls import RollForwardCalls
 from tallymark_query.spend import SpendCalls
 from tallymark_runtime.auth.access import OPEN, Guard
 from tallymark_runtime.catalogs.joins import JoinCatalog
@@ -124,7 +125,10 @@ class QueryService(HandlerBase):
         self._access = guard.access
         around = Surroundings(coordinator, clock, self._asking, self._joins, self._metrics)
         self._bills = BillCalls(around, config.partition_count, self._metric)
-        readers = (kind(around, config.partition_count, self._metric) for kind in (SpendCalls, BalanceCalls))
+        readers = (
+            kind(around, config.partition_count, self._metric)
+            for kind in (SpendCalls, BalanceCalls, RollForwardCalls)
+        )
         self._handlers = Handlers(self, self._bills, *readers)
         self._warnings = RecentWarnings()
         self._passed_on = 0  # the number of queries in progress that were passed on without a task

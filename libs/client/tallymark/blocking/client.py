@@ -366,6 +366,7 @@ class Client(BlockingCalls):
     balance_histories = iterating(AsyncClient.balance_histories)
     balance_history = blocking(AsyncClient.balance_history)
     paid_credits = blocking(AsyncClient.paid_credits)
+    roll_forward = blocking(AsyncClient.roll_forward)
     bill = blocking(AsyncClient.bill)
     bills = iterating(AsyncClient.bills)
     spend = blocking(AsyncClient.spend)

@@ -8,11 +8,19 @@ from msgspec.structs import replace
 
 from tallymark.answers.balances import BalanceHistory, PaidCredits, history_of, paid_credits_of
 from tallymark.answers.results import PeriodLike, months_of_argument
+from tallymark.answers.roll_forward import RollForward, roll_forward_of
 from tallymark.cluster.cluster_calls import AsyncClusterCalls
 from tallymark.connections.account_numbers import Account
 from tallymark.connections.calls import AsyncCalls
 from tallymark_protocol.definitions.features import grants_metric
-from tallymark_protocol.messages import BalancesPage, PaidCreditsResult, QueryBalances, QueryPaidCredits
+from tallymark_protocol.messages import (
+    BalancesPage,
+    PaidCreditsResult,
+    QueryBalances,
+    QueryPaidCredits,
+    QueryRollForward,
+    RollForwardPage,
+)
 from tallymark_protocol.totals.bill_lines import sum_of_paid_credits
 
 
@@ -78,6 +86,41 @@ class AsyncBalanceCalls(AsyncClusterCalls):
                 parts.append(await self._call_new(asked, PaidCreditsResult, timeout, "query"))
                 asked = replace(asked, cursor=parts[-1].cursor)
         return paid_credits_of(sum_of_paid_credits(parts), feature)
+
+    async def roll_forward(
+        self,
+        month: str,
+        feature: str | None = None,
+        *,
+        by_account: bool = False,
+        timeout: float | None = None,
+    ) -> RollForward:
+        """Return how the paid credits have changed in a calendar month, in money.
+
+        Args:
+            month: such as "2026-11" or "last-month", in each feature's time zone.
+            feature: a feature's code; None: all features.
+            by_account: whether each account has its own lines, with the movements of each grant.
+            timeout: in seconds, for each page.
+
+        Raises:
+            NotFoundError: no feature that metrics draw on has this code.
+            InvalidRequestError: the month hasn't begun, or retention has deleted it.
+        """
+        pages = roll_forward_pages(self, month, feature, timeout, by_account=by_account)
+        return roll_forward_of([page async for page in pages])
+
+
+async def roll_forward_pages(
+    client: AsyncCalls, month: str, feature: str | None, timeout: float | None, *, by_account: bool
+) -> AsyncIterator[RollForwardPage]:
+    """Iterate over the pages of a roll-forward."""
+    asked = QueryRollForward(months_of_argument(month), feature, by_account)
+    while True:
+        yield (page := await client._call_new(asked, RollForwardPage, timeout, "query"))
+        if not page.cursor:
+            return
+        asked = replace(asked, cursor=page.cursor)
 
 
 async def balance_pages(

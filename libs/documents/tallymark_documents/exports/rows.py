@@ -52,6 +52,25 @@ BALANCE_COLUMNS: Final = (
     *("account", "account_id", "feature", "from", "to"),
     *("amount", "paid", "kind", "time", "label", "plan", "state"),
 )
+ROLLED_AMOUNTS: Final = (
+    *("opening", "bought", "used", "expired", "refunded", "lost", "written_off", "moved", "corrections"),
+    "closing",
+)
+# Of the exports of a roll-forward.
+ACCOUNT_COLUMNS: Final = (
+    *BALANCE_COLUMNS[:5],
+    *(*ROLLED_AMOUNTS, "debt", "debt_written_off", "currency", "bought_by", "state"),
+)
+GRANT_COLUMNS: Final = (
+    *BALANCE_COLUMNS[:5],
+    *("amount", "currency", "kind", "month", "time", "label", "stripe_id", "bought_by", "state"),
+)
+# By the columns of some exports, the first column of text behind their amounts.
+FIRST_TEXTS: Final[dict[tuple[str, ...], str]] = {
+    BALANCE_COLUMNS: "kind",
+    ACCOUNT_COLUMNS: "currency",
+    GRANT_COLUMNS: "currency",
+}
 TOTAL: Final = 5  # the column of the total, which may begin with a minus, as the numbers behind it may
 _UNUSED: Final = FeatureLine(0, 0, 0, bytes(16), bytes(16))
 _ROWS: Final = 10_000  # written at once
@@ -427,8 +446,8 @@ def csv_rows(file: IO[str], columns: Sequence[str]) -> Callable[[list[list[str]]
     """Write the header of a CSV file, and return a function that writes rows."""
     file.write(csv_line(columns) + "\n")
     numbers = range(TOTAL, len(columns) if columns[2] == "feature" else len(METRIC_COLUMNS))
-    if tuple(columns) == BALANCE_COLUMNS:  # labels are text
-        numbers = range(TOTAL, columns.index("kind"))
+    if text := FIRST_TEXTS.get(tuple(columns)):
+        numbers = range(TOTAL, columns.index(text))
 
     def write(rows: list[list[str]]) -> None:
         file.write("".join(f"{csv_line(row, numbers)}\n" for row in rows))

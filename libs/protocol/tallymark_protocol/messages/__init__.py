@@ -50,6 +50,7 @@ from tallymark_protocol.messages.model_calls import *
 from tallymark_protocol.messages.operations import *
 from tallymark_protocol.messages.payments.paid_grants import *
 from tallymark_protocol.messages.payments.recharges import *
+from tallymark_protocol.messages.payments.roll_forward import *
 from tallymark_protocol.messages.plans import *
 from tallymark_protocol.messages.previews import *
 from tallymark_protocol.messages.retention import *

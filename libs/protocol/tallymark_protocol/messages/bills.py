@@ -15,6 +15,7 @@ from tallymark_protocol.messages.calls import Accounts, Call, ManyRows, Metrics,
 from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
 from tallymark_protocol.messages.feature_lines import FeatureLine, PlanLine
 from tallymark_protocol.messages.line_fields import Description, LineKey, Quantity
+from tallymark_protocol.messages.payments.roll_forward import CreditsRead, RollForwardsEnd, RollForwardsStore
 from tallymark_protocol.messages.totals import Row, Stats
 from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import Permissions, Right, check_metrics, check_shown
@@ -315,14 +316,14 @@ class BillsChanged(Message, frozen=True):
     log_ns: int = 0  # the append time of the log's last record
 
 
-BillsChange = BillsWatch | ClosingEnd | BillsAdjust | ReviewFlagsClear
+BillsChange = BillsWatch | ClosingEnd | BillsAdjust | ReviewFlagsClear | RollForwardsStore | RollForwardsEnd
 
 
 class StoreBills(NodeCall, frozen=True, tag="store_bills"):
     """A call about bills for the leader of a partition."""
 
     partition: int
-    call: BillsRead | BalancesRead | ReviewFlagsGet | OpenSince | BillsStore | BillsChange
+    call: BillsRead | BalancesRead | CreditsRead | ReviewFlagsGet | OpenSince | BillsStore | BillsChange
     consistency: Consistency = Consistency.LEADER
 
 

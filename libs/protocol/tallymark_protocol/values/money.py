@@ -38,6 +38,11 @@ def currency_of(text: str) -> str:
     return text.upper()
 
 
+def decimals_of(currency: str) -> int:
+    """Return the decimals of a currency's smallest unit."""
+    return _DECIMALS.get(currency, 2)
+
+
 def to_minor(money: int | Decimal, currency: str, name: str = "price") -> int:
     """Return money in its currency's smallest unit: 1,000 for ten dollars. Raises InvalidRequestError."""
     if not isinstance(money, int | Decimal):
@@ -45,7 +50,7 @@ def to_minor(money: int | Decimal, currency: str, name: str = "price") -> int:
             f'{name} must be a whole number or a Decimal, such as Decimal("9.90"), not {money!r:.40}'
         )
     try:
-        minor = scale(money, _DECIMALS.get(currency, 2))
+        minor = scale(money, decimals_of(currency))
     except InvalidRequestError as error:
         raise InvalidRequestError(f"{name} is no amount of {currency}: {error.message}") from None
     if not 0 <= minor <= limits.MONEY_MAX:
@@ -55,7 +60,7 @@ def to_minor(money: int | Decimal, currency: str, name: str = "price") -> int:
 
 def from_minor(minor: int, currency: str) -> Decimal:
     """Return money with its currency's decimals: `Decimal("10.00")` for 1,000 cents."""
-    return Decimal(minor).scaleb(-_DECIMALS.get(currency, 2))
+    return Decimal(minor).scaleb(-decimals_of(currency))
 
 
 def divided(minor: int, weights: Sequence[int]) -> list[int]:

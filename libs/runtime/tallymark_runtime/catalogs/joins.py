@@ -42,6 +42,12 @@ def join_records(items: Iterable[KeyValue]) -> dict[int, JoinRecord]:
     return {record.account_id: record for record in records}
 
 
+async def all_joins(coordinator: Coordinator) -> list[JoinRecord]:
+    """Return the earlier joins, and then the last join of each account. Raises TallymarkError."""
+    items = [one for prefix in (EARLIER_JOINS, JOINS) for one in (await coordinator.range(prefix)).items]
+    return [decode_value(JoinRecord, one) for one in items if one.key != JOINS_VERSION]
+
+
 class JoinCatalog(Catalog):
     """The joins.
 

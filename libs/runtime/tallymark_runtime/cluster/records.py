@@ -3,6 +3,7 @@
     metrics/<code>         `definitions.metrics.encode_record`; the stored uid is the epoch base, and
                            `metric_of` adds the key's create revision
     units/<code>           `Units` of a metric; see `decimals_of`
+    former_units/<uid>     the decimals of a deleted feature's amounts, as digits
     sources/<code>         `EventSource` of a metric
     features/<code>        `definitions.features.encode_feature`; the uid is derived like a metric's
     loads/<code>/<name>    `Load` of a metric; its events are stored in a separate metric
@@ -35,6 +36,7 @@ from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, absent
 METRICS = KeyPrefix.METRICS.value
 SENDERS = KeyPrefix.SENDERS.value  # the alerts role has the records
 UNITS = b"units/"
+FORMER_UNITS = b"former_units/"
 SOURCES = b"sources/"
 FORMER_SOURCES = b"former_sources/"
 FEATURES = KeyPrefix.FEATURES.value
@@ -165,6 +167,11 @@ def metric_key(code: str) -> bytes:
 def units_key(code: str) -> bytes:
     """Return the key of a metric's units."""
     return UNITS + code.encode()
+
+
+def former_units_key(uid: int) -> bytes:
+    """Return the key of a deleted feature's decimals, which its roll-forwards need."""
+    return FORMER_UNITS + b"%d" % uid
 
 
 def decimals_of(metric: KeyValue, units: KeyValue | None) -> int | None:

@@ -25,6 +25,7 @@ AWAITED: Final = (
     b"erasures/",
     b"features/",
     b"former_sources/",
+    b"former_units/",
     b"founding/",
     b"joins/",
     b"loads/",

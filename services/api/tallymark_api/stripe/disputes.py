@@ -18,12 +18,13 @@ from tallymark_api import limits
 from tallymark_api.stripe.directory import Directory
 from tallymark_api.stripe.erased import erased_among
 from tallymark_api.stripe.objects import Charge, Dispute
-from tallymark_api.stripe.paid_grants import all_joins, used_of
+from tallymark_api.stripe.paid_grants import used_of
 from tallymark_api.stripe.records import DAY_S, DISPUTES, DisputedPayment, Mismatch, PackGrant
 from tallymark_api.stripe.returns import amounts_of
 from tallymark_protocol.definitions.payments import Returned
 from tallymark_protocol.messages import JoinCredit
 from tallymark_protocol.periods.instants import SECOND_NS
+from tallymark_runtime.catalogs.joins import all_joins
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Delete
 

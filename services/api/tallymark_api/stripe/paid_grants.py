@@ -26,9 +26,6 @@ from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import JoinRecord, name_of
 from tallymark_protocol.values.identifiers import encode_event_id
-from tallymark_runtime.catalogs.joins import EARLIER_JOINS, JOINS, JOINS_VERSION
-from tallymark_runtime.cluster.records import decode_value
-from tallymark_runtime.coordinator import Coordinator
 
 
 async def find_grants(client: AsyncClient, stripe_id: str) -> list[PaidGrant]:
@@ -76,12 +73,6 @@ async def read_grant(client: AsyncClient, found: PaidGrant) -> Bought | None:
 async def store_change(client: AsyncClient, feature: str, *events: Event) -> None:
     """Store all or none of a grant's changes, and never long after the call. Raises TallymarkError."""
     granted(await internal.store_together(client, events, None, is_brief=True), feature)
-
-
-async def all_joins(coordinator: Coordinator) -> list[JoinRecord]:
-    """Return the earlier joins, and then the last join of each account. Raises TallymarkError."""
-    items = [one for prefix in (EARLIER_JOINS, JOINS) for one in (await coordinator.range(prefix)).items]
-    return [decode_value(JoinRecord, one) for one in items if one.key != JOINS_VERSION]
 
 
 async def used_of(

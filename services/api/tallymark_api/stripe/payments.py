@@ -19,7 +19,7 @@ from tallymark_api.stripe.feed import Feed
 from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import Charge, Checkout, PaymentIntent
 from tallymark_api.stripe.packs import Packs
-from tallymark_api.stripe.paid_grants import all_joins, find_grants, read_grant, store_change
+from tallymark_api.stripe.paid_grants import find_grants, read_grant, store_change
 from tallymark_api.stripe.records import PAYMENTS, PROGRESS, Following, Mismatch, PackGrant
 from tallymark_api.stripe.returns import Bought, Change, Money
 from tallymark_protocol.definitions.features import change_event
@@ -28,6 +28,7 @@ from tallymark_protocol.messages import ErasedGrantReturn, JoinCredit, PaidGrant
 from tallymark_protocol.model import Event
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
 from tallymark_protocol.values.money import divided
+from tallymark_runtime.catalogs.joins import all_joins
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
 
@@ -251,15 +252,16 @@ class Payments:
         return any((one.account_id, JoinCredit(one.feature, one.offset)) in moved for one in erased)
 
     async def _note_erased(self, grant: PaidGrant, money: Money) -> None:
-        noted = grant.payment.returned or Returned(charged=money.charged)
-        if (returned := money.returned(noted)) != noted:
+        for change in returns.changes_of(_without_events(grant), money, 0):
             self._check_owner()
-            asked = ErasedGrantReturn(grant.account_id, grant.offset, returned)
+            asked = ErasedGrantReturn(grant.account_id, grant.offset, change.returned, change.since_ns)
             await internal.call(self._client, asked, PaidGrants, None)
 
 
 def _without_events(grant: PaidGrant) -> Bought:
-    return Bought(grant.account_id, grant.feature, "", grant.offset, 0, 0, 0, 0, grant.payment)
+    return Bought(
+        grant.account_id, grant.feature, "", grant.offset, 0, 0, 0, 0, grant.payment, grant.returned_ns
+    )
 
 
 def _record_of(grant: Bought) -> PackGrant:

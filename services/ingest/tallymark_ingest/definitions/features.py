@@ -54,6 +54,7 @@ from tallymark_runtime.cluster.records import (
     decimals_of,
     feature_key,
     feature_of,
+    former_units_key,
     metric_key,
     metric_of,
     source_of,
@@ -212,14 +213,15 @@ class FeatureAdmin:
                 code=ErrorCode.INVALID_SCHEMA,
             )
         metrics, decimals = await self._metrics(feature)
-        holder = await self._coordinator.txn(
-            [],
-            [Get(metric_key(grants_metric(feature.code))), Get(units_key(grants_metric(feature.code)))],
-        )
-        held = holder.results[0]
-        if held and decimals_of(held[0], next(iter(holder.results[1]), None)) != decimals and feature.draws:
+        if await self._stored_decimals(feature.code, decimals) != decimals and feature.draws:
             raise InvalidRequestError(DECIMALS_CHANGED, code=ErrorCode.INVALID_SCHEMA)
         return metrics, decimals
+
+    async def _stored_decimals(self, code: str, otherwise: int | None = None) -> int | None:
+        """Return the decimals of a feature's amounts, or `otherwise` if the metric of its grants is gone."""
+        reads = [Get(key_of(grants_metric(code))) for key_of in (metric_key, units_key)]
+        held, units = (await self._coordinator.txn([], reads)).results
+        return decimals_of(held[0], next(iter(units), None)) if held else otherwise
 
     async def check_backdating(self, feature: Feature) -> int | None:
         """Check an update whose rates are to be dated back, and return the decimals of its amounts.
@@ -258,8 +260,10 @@ class FeatureAdmin:
                         code=ErrorCode.INVALID_SCHEMA,
                     )
             own = [key_of(metric) for metric in own_metrics(code) for key_of in (metric_key, units_key)]
+            decimals = b"%d" % (await self._stored_decimals(code) or 0)
+            kept = Put(former_units_key(feature_of(item).uid), decimals)
             result = await self._coordinator.txn(
-                [unchanged(item), plans.condition], [*map(Delete, [item.key, *own])]
+                [unchanged(item), plans.condition], [*map(Delete, [item.key, *own]), kept]
             )
             if result.succeeded:
                 self.revision = result.revision

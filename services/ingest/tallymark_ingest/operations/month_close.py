@@ -1,17 +1,20 @@
 """The steps that close a month's bills; a query node executes each step.
 
+A closing of all accounts then makes the roll-forwards up to that month final.
+
 Other operations on the same accounts run before or after.
 """
 
 from __future__ import annotations
 
+import logging
 from typing import Final
 
 import msgspec
 
 from tallymark import internal
 from tallymark_ingest.operations.run import Outcome, Run
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError
 from tallymark_protocol.messages import (
     BillsPage,
     BillsReview,
@@ -19,9 +22,13 @@ from tallymark_protocol.messages import (
     ClosingEnd,
     ClosingResult,
     ClosingStep,
+    RollForwardClosed,
+    RollForwardClosing,
 )
 from tallymark_protocol.periods.bill_periods import month_bounds, month_name
 from tallymark_protocol.periods.boundaries import DAY_NS
+
+_log = logging.getLogger(__name__)
 
 _STEP_S: Final = 30.0
 _UNANSWERED_MAX: Final = 1_000  # after which a closing gives up
@@ -38,6 +45,7 @@ class _State(msgspec.Struct, frozen=True):
     result: ClosingResult = ClosingResult(is_new=False)
     began_ns: dict[int, int] = {}  # as in ClosingStep
     is_paged: bool = False  # whether only the partition's last step is left
+    cursor: str = ""  # of the roll-forwards, which follow the bills of all partitions
 
 
 async def close(run: Run, request: CloseRequest) -> Outcome:
@@ -75,7 +83,28 @@ async def close(run: Run, request: CloseRequest) -> Outcome:
             state = _with_page(state, await _step(run, step))
         run.note(state)
         run.heartbeat()
+    if account is None:
+        state = await _close_roll_forwards(run, request, state)
     return _outcome(request, state.result)
+
+
+async def _close_roll_forwards(run: Run, request: CloseRequest, state: _State) -> _State:
+    """Make the roll-forwards final. A damaged file or an upgrade leaves them to the next closing."""
+    while True:
+        step = RollForwardClosing(request.month, state.ended_ns, state.cursor)
+        try:
+            done: RollForwardClosed = await internal.query(run.client, step, RollForwardClosed, _STEP_S)
+        except TallymarkError as error:
+            if error.code not in {ErrorCode.PARTITION_DAMAGED, ErrorCode.MALFORMED}:
+                raise
+            _log.warning("the roll-forward of %s stays open: %s", month_name(request.month), error.message)
+            return state
+        result = msgspec.structs.replace(state.result, is_new=state.result.is_new or done.is_new)
+        state = msgspec.structs.replace(state, result=result, cursor=done.cursor)
+        if not done.cursor:
+            return state
+        run.note(state)
+        run.heartbeat()
 
 
 def _began_ns(before_move: _State | None, begun: ClosingResult, count: int) -> dict[int, int]:

@@ -73,6 +73,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "grants history": ["acme api", "acme api 2026-11"],
     "grants export": ["api 2026-11 --output balances.csv"],
     "grants outstanding": ["api", "api 2026-11"],
+    "grants roll-forward": ["2026-11", "2026-11 --by grant --output credits.csv"],
     "grants recharges set": [
         "acme credits --below 200 --credits 1000 --price 10 --currency USD --monthly-max 50"
     ],

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import click
 
-from tallymark_node.cli.billing import balances
+from tallymark_node.cli.billing import balances, roll_forward
 from tallymark_node.cli.billing.bills import bill, bills
 from tallymark_node.cli.billing.export import export
 from tallymark_node.cli.billing.revenue import check_revenue
@@ -83,6 +83,7 @@ _SUBCOMMANDS: Final[dict[click.Group, dict[str, click.Command]]] = {
         "history": balances.history,
         "export": balances.export,
         "outstanding": balances.outstanding,
+        "roll-forward": roll_forward.roll_forward,
         "recharges": recharges,
     },
     bills: {

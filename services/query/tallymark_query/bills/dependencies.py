@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from tallymark_protocol.rules.joins import Joins
+from tallymark_protocol.rules.joins import JoinRecord, Joins
 from tallymark_query.bills.senders import Sender, SenderRecord
-from tallymark_runtime.catalogs.joins import JoinCatalog
+from tallymark_runtime.catalogs.joins import JoinCatalog, all_joins
 from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_runtime.catalogs.operations import OperationCatalog, shares_accounts
 from tallymark_runtime.catalogs.plans import PlanCatalog
 from tallymark_runtime.cluster.catalog import readable
-from tallymark_runtime.cluster.records import SENDERS
+from tallymark_runtime.cluster.records import SENDERS, former_units_key
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.stores.requests import Asking
 from tallymark_runtime.system.clock import Clock
@@ -70,6 +70,15 @@ class Surroundings:
             if await self.joins.is_final(joins):
                 return joins
             await asyncio.sleep(_PAUSE_S if joins is self.joins.joins else 0)
+
+    async def joins_with_credits(self) -> list[JoinRecord]:
+        """Return all joins that have moved credits, also those that a later join has replaced."""
+        return [one for one in await all_joins(self._coordinator) if one.credits]
+
+    async def former_decimals(self, uid: int) -> int | None:
+        """Return the decimals of a deleted feature's amounts; None if its deletion hasn't kept them."""
+        item = await self._coordinator.get(former_units_key(uid))
+        return int(item.value) if item is not None and item.value.isdigit() else None
 
     async def operations_revision(self) -> int:
         """Return what stands for the operations that have begun and ended so far."""

@@ -41,7 +41,7 @@ class PaymentCalls:
     async def note_return(self, call: ErasedGrantReturn) -> PaidGrants:
         """Log what went back of the payment for an erased account's grant, and wait for the commit."""
         partition, generation = self._serving(partition_of(call.account_id, self._partition_count))
-        change = SetReturned(call.account_id, call.offset, call.returned)
+        change = SetReturned(call.account_id, call.offset, call.returned, call.since_ns)
         self._store.control_records.append_ledger_change(self._store.leading(partition.partition), change)
         await self._wait_committed(partition, generation)
         return PaidGrants([])
@@ -70,8 +70,9 @@ async def _find(partition: Partition, stripe_id: str) -> list[PaidGrant]:
     for account, offset in sorted(found):
         payment = ledger.payments.of(account).get(offset, Payment())
         is_erased = partition.judged.erased.offset_of(account) >= 0
+        returned_ns = max((one for one, _ in ledger.payments.returns(account).get(offset, ())), default=0)
         grants += [
-            PaidGrant(account, record.feature.code, offset, payment, is_erased)
+            PaidGrant(account, record.feature.code, offset, payment, is_erased, returned_ns)
             for feature_index, record in enumerate(ledger.features)
             if not record.deleted and ledger.is_priceable(account, feature_index, offset)
         ]

@@ -195,7 +195,13 @@ class ControlRecords:
 
     def append_names(self, partition: Partition, change: NamesChange) -> None:
         """Write a record that registers, forgets or erases account names, or files erasures."""
-        self._append_record(partition, RecordKind.NAMES, partition.epoch, encode_names(change), change)
+        # An erasure ends grants, which must cover all earlier events.
+        at_ns = change.erased and partition.judged.strictly_later_stamp(
+            self._clock.wall_ns(partition.partition)
+        )
+        self._append_record(
+            partition, RecordKind.NAMES, partition.epoch, encode_names(change), change, at_ns or 0
+        )
 
     def append_feature(self, partition: Partition, record: FeatureRecord) -> None:
         """Write a feature's definition. Later events draw on the feature."""

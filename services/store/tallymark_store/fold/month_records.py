@@ -43,6 +43,7 @@ class RecordKind(enum.IntEnum):
     ADJUSTMENT = 2  # a settled adjustment
     ADJUSTMENT_TEXTS = 3
     FROZEN_PLANS = 4
+    ROLL_FORWARD = 5
     LEDGER_MONTH = 8
     # Copies of the first four kinds from an earlier file of the month, which stand in for a lost file.
     EARLIER_BILL = 32

@@ -135,6 +135,20 @@ class AmountForwarded(_Note, frozen=True, tag="forwarded"):
     former_count: int  # the number of the grant's `FormerTerms`, including those that this change has ended
 
 
+class AmountAfterMove(_Note, frozen=True, tag="after_move"):
+    """The amount of a `ChangeToForward`. The roll-forward needs it if it is below the grant's own usage."""
+
+    grant: int  # the offset of the event that created the grant
+    since_ns: int
+    amount: int
+
+
+class AccountSettled(_Note, frozen=True, tag="account_settled"):
+    """An erasure has ended the account's grants, and has written its debt off."""
+
+    time_ns: int
+
+
 class SuspendedAlertState(_Note, frozen=True, tag="suspended"):
     """An account's alert state at the time when a pause or a trial suspended a plan grant."""
 
@@ -171,6 +185,8 @@ Note = (
     | UncheckedTakes
     | ChangeToForward
     | AmountForwarded
+    | AmountAfterMove
+    | AccountSettled
     | LateSettlement
     | FormerTerms
     | GrantAmountRevised
@@ -248,6 +264,8 @@ class Notes:
             UncheckedTakes,
             ChangeToForward,
             AmountForwarded,
+            AmountAfterMove,
+            AccountSettled,
             SuspendedAlertState,
             PaceAlerted,
             DebtMove,

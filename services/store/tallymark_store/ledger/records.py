@@ -317,6 +317,7 @@ class SetReturned(msgspec.Struct, frozen=True, tag="returned", forbid_unknown_fi
     account: Annotated[int, msgspec.Meta(ge=0)]
     grant: int  # the offset of the event that created the grant
     returned: Returned
+    since_ns: int | None = None  # None: from this record on
 
 
 LedgerChange = (

@@ -27,6 +27,8 @@ from tallymark_store.fold.erased_accounts import NOBODY
 from tallymark_store.fold.rules import V15_OTHER_FORMS
 from tallymark_store.ledger import Ledger, ledger_digest
 from tallymark_store.ledger.records import LedgerChange
+from tallymark_store.ledger.updates.erasures import settle_accounts
+from tallymark_store.ledger.updates.grant_changes import note_early_payments
 from tallymark_store.ledger.updates.recharges import pause_after_restore
 from tallymark_store.partition import legacy_rules
 from tallymark_store.partition.account_names import AccountNames, NamesChange
@@ -169,11 +171,16 @@ class JudgedState:
             pause_after_restore(self.ledger, offset)
         self.ledger.use_rules(self.rules)
         self.ledger.enable_recounts(offset, append_ns, self.rules.version)
+        if former < rules.V15_ROLL_FORWARDS <= self.rules.version:
+            note_early_payments(self.ledger, offset, append_ns)
+            settle_accounts(self.ledger, self.erased.accounts, offset, append_ns)
 
     def _apply_names(self, change: NamesChange, offset: int, append_ns: int) -> None:
         self.names.apply(change, offset)
         if change.erased:
             self.erased = self.erased.plus(change.erased, offset)
+            if self.rules.version >= rules.V15_ROLL_FORWARDS:
+                settle_accounts(self.ledger, change.erased, offset, append_ns)
             self.ledger.erase(change.erased, offset, append_ns)
             if self.rules.version >= rules.V14_ERASED_TEXTS:
                 self.ledger.erase_texts(change.erased, offset)

@@ -1,1 +1,1 @@
-"""Messages about money that buys credits: recharges, and the grants of a payment."""
+"""Messages about money that buys credits: recharges, the grants of a payment, and the roll-forward."""

@@ -26,6 +26,7 @@ class ErasedGrantReturn(NodeCall, frozen=True, tag="erased_grant_return"):
     account_id: int
     offset: int  # of the event that made the grant
     returned: Returned
+    since_ns: int | None  # None: from now on
 
 
 class PaidGrant(Message, frozen=True):
@@ -36,6 +37,7 @@ class PaidGrant(Message, frozen=True):
     offset: int  # of the event that made the grant
     payment: Payment
     is_erased: bool  # whether the account is
+    returned_ns: int = 0  # since when `payment.returned` holds
 
 
 class PaidGrants(Message, frozen=True):

@@ -228,16 +228,16 @@ def _parquet(path: Path, columns: list[str], decimals: int) -> Iterator[Any]:
     import pyarrow.parquet as pq
 
     from tallymark_documents.exports.rows import (
-        BALANCE_COLUMNS,
         DEBT_COLUMNS,
         FEATURE_COLUMNS,
+        FIRST_TEXTS,
         HARD_COLUMN,
         TOTAL,
     )
 
     amounts = [*FEATURE_COLUMNS[TOTAL:], HARD_COLUMN, *DEBT_COLUMNS] if columns[2] == "feature" else ["total"]
-    if tuple(columns) == BALANCE_COLUMNS:
-        amounts = ["amount", "paid"]
+    if first_text := FIRST_TEXTS.get(tuple(columns)):
+        amounts = columns[TOTAL : columns.index(first_text)]
     kinds = {"account_id": pa.uint64(), "events": pa.int64()} | dict.fromkeys(
         amounts, pa.decimal128(38, decimals)
     )

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from tallymark_protocol import limits
-from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
     BalancesRead,
     BillInfo,
@@ -24,11 +24,14 @@ from tallymark_protocol.messages import (
     BillsWatch,
     ClosingEnd,
     Consistency,
+    CreditsRead,
     Message,
     OpenSince,
     OpenSinceResult,
     ReviewFlagsGet,
     ReviewFlagsResult,
+    RollForwardsEnd,
+    RollForwardsStore,
     StoreBills,
     StoredBills,
     View,
@@ -37,6 +40,7 @@ from tallymark_protocol.metric_kinds import PLANS_UID
 from tallymark_protocol.periods.bill_periods import bill_at, line_ranges
 from tallymark_runtime.server.handlers import handles
 from tallymark_store.calls.bills.balance_pages import BalancePages
+from tallymark_store.calls.bills.credit_pages import read_credits
 from tallymark_store.calls.bills.damaged_accounts import DamagedAccounts
 from tallymark_store.calls.bills.layouts import Layouts, all_subjects, check_tracks_usage, wanted_subjects
 from tallymark_store.calls.bills.legacy_shedding import BillShedding
@@ -47,10 +51,13 @@ from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
 from tallymark_store.corrections.postponed_adjustments import final_lines_record
+from tallymark_store.engine.store import Store
 from tallymark_store.fold.billing.adjustments import without_free_values
 from tallymark_store.fold.billing.bill_pages import encode_page
 from tallymark_store.fold.billing.correction_steps import ClosedPage
-from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
+from tallymark_store.fold.billing.roll_forwards import last_final_month, record_among, with_closing
+from tallymark_store.fold.month_records import RecordKind
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V15_ROLL_FORWARDS
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import refuse_damaged
@@ -96,7 +103,7 @@ class BillCalls:
         try:
             if isinstance(call, BillsRead):
                 found = await self._read_bills(partition, call)
-            elif isinstance(call, BalancesRead):
+            elif isinstance(call, BalancesRead | CreditsRead):
                 found = await self._read_balances(partition, call)
             elif isinstance(call, ReviewFlagsGet):
                 found = await self._review_flags(partition, call)
@@ -179,19 +186,25 @@ class BillCalls:
             raise UnavailableError("a subscription changed while closed bills were being read: try again")
         return found
 
-    async def _read_balances(self, partition: Partition, read: BalancesRead) -> Message:
-        store, code = self._store, read.asked.feature
-        feature_index = await find_feature_index(store, partition, code)
-        check_tracks_usage(partition.judged.ledger.features[feature_index], code)
+    async def _read_balances(self, partition: Partition, read: BalancesRead | CreditsRead) -> Message:
+        store, feature_index = self._store, -1
+        if isinstance(read, BalancesRead):
+            feature_index = await find_feature_index(store, partition, read.asked.feature)
+            check_tracks_usage(partition.judged.ledger.features[feature_index], read.asked.feature)
+        else:
+            _require_roll_forwards(store, partition)
         await store.wait_applied(partition)
         fold, horizons = partition.fold, partition.fold.rules.horizons
-        found = await BalancePages(
-            partition,
-            feature_index,
+        ports = (
             self._parts.reads.offload,
             lambda: partition.judged.stamp(store.clock.now_ns()),
             partial(self._parts.recounts.catch_up, partition),
-        ).answer(read)
+        )
+        found = await (
+            BalancePages(partition, feature_index, *ports).answer(read)
+            if isinstance(read, BalancesRead)
+            else read_credits(partition, read, *ports)
+        )
         store.folding.check_not_discarded(partition)
         if partition.fold is not fold or fold.rules.horizons != horizons:
             raise UnavailableError(
@@ -262,10 +275,30 @@ class BillCalls:
             is_new |= any(
                 (one.end.began, one.end.ended_ns) == (call.began, call.ended_ns) for one in closings
             )
+        elif isinstance(call, RollForwardsStore | RollForwardsEnd):
+            _require_roll_forwards(self._store, partition)
+            if is_new := await self._is_new_roll_forward(partition, call):
+                append(partition, call)
         else:
             append(partition, call)
         await self._parts.corrections.wait_folded(partition)
         return BillsChanged(partition.applied, refused, is_new, partition.judged.last_append_ns)
+
+    async def _is_new_roll_forward(
+        self, partition: Partition, call: RollForwardsStore | RollForwardsEnd
+    ) -> bool:
+        """Return False if another closing has stored one of the roll-forwards, or has made one final."""
+        closings, records = partition.fold.bills.roll_forwards, partition.fold.month_records
+        if isinstance(call, RollForwardsEnd):
+            return with_closing(closings, call) != closings
+        ledger, kind = partition.judged.ledger, RecordKind.ROLL_FORWARD
+        accounts, months = [one[0] for one in call.records], {one[1] for one in call.records}
+        if not accounts or (feature_index := ledger.feature_index_of(call.uid)) < 0:
+            return False
+        await records.load(self._parts.reads.offload, kind, months, min(accounts), max(accounts))
+        return min(months) > last_final_month(closings, ledger.features[feature_index].zone) and not any(
+            record_among(records.of(kind, month, account), call.uid) for account, month, _ in call.records
+        )
 
     def _store_bills(self, partition: Partition, call: BillsStore) -> list[int]:
         """Append the records that close the call's bills.
@@ -301,6 +334,16 @@ class BillCalls:
             if bills or page.settled:
                 self._store.control_records.append_correction(partition, page)
         return sorted(refused.intersection(bill.account_id for bill in call.bills))
+
+
+def _require_roll_forwards(store: Store, partition: Partition) -> None:
+    """Raise InvalidRequestError while the partition's rules lack roll-forwards, as an older store does."""
+    store.raise_rules(partition)
+    if partition.judged.rules.version < V15_ROLL_FORWARDS:
+        raise InvalidRequestError(
+            "a store in the cluster doesn't know roll-forwards yet: finish the upgrade",
+            code=ErrorCode.MALFORMED,
+        )
 
 
 def _split_into_records(bills: list[BillInfo]) -> Iterator[list[BillInfo]]:

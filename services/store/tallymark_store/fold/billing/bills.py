@@ -18,6 +18,8 @@ from tallymark_protocol.messages import (
     ClosingEnd,
     PlanLine,
     ReviewFlag,
+    RollForwardsEnd,
+    RollForwardsStore,
     Settlement,
 )
 from tallymark_protocol.messages.line_fields import stored_form
@@ -29,6 +31,7 @@ from tallymark_store.fold.billing.closed_bills import ClosedBills
 from tallymark_store.fold.billing.correction_steps import ClosedPage, LinesFinal, ShedBills, Step
 from tallymark_store.fold.billing.legacy_pages import ENTRY
 from tallymark_store.fold.billing.review_flags import ReviewFlags
+from tallymark_store.fold.billing.roll_forwards import add_records, with_closing
 from tallymark_store.fold.billing.stale_levels import StaleLevels
 from tallymark_store.fold.month_records import MonthRecords
 from tallymark_store.fold.tables.account_maps import AccountMap
@@ -59,6 +62,8 @@ class Bills(msgspec.Struct):
     # The following fields are used from rules version 13 on.
     differences: dict[str, list[PlanLine]] = {}  # by adjustment id: the adjustment's plan lines
     awaited: dict[int, list[PostponedAdjustment]] = {}  # the postponed adjustments, by account
+    # From rules version 15 on: by month, `ended_ns` of each `RollForwardsEnd` that no other one includes.
+    roll_forwards: dict[int, int] = {}
 
     def apply(
         self,
@@ -94,6 +99,10 @@ class Bills(msgspec.Struct):
         elif isinstance(change, ShedBills):
             self.closed.shed(change.pages, records)
             adjustments.shed(change.adjustments)
+        elif isinstance(change, RollForwardsStore):
+            add_records(change, records)
+        elif isinstance(change, RollForwardsEnd):
+            self.roll_forwards = with_closing(self.roll_forwards, change)
         else:
             flags.clear(change, offset)
 
@@ -187,14 +196,15 @@ class Bills(msgspec.Struct):
             StaleLevels(levels.metrics, own(levels.accounts), levels.loads, levels.latest_ns),
             named(self.differences),
             own(self.awaited),
+            self.roll_forwards,
         )
 
     def encoded(self) -> bytes:
         """Encode the state for checkpoints and digests. An empty state encodes as no bytes."""
-        others = self.details, self.levels.metrics, self.awaited, self.closed.ends
+        others = self.details, self.levels.metrics, self.awaited, self.closed.ends, self.roll_forwards
         if self.flags == ReviewFlags() and not any(others):
             return b""
-        fields = _fields_to_encode(self, ("differences", "awaited"))
+        fields = _fields_to_encode(self, ("differences", "awaited", "roll_forwards"))
         fields["details"] = {name: stored_form(one) for name, one in self.details.items()}
         if self.differences:
             fields["differences"] = {name: stored_form(lines) for name, lines in self.differences.items()}
@@ -209,7 +219,7 @@ class Bills(msgspec.Struct):
 
 
 def _fields_to_encode(state: msgspec.Struct, later: Collection[str]) -> dict[str, Any]:
-    """Return a struct's fields by name. Empty fields named in `later` (new in rules version 13) are omitted.
+    """Return a struct's fields by name. Empty fields named in `later` (of newer rules) are omitted.
 
     A replica of an older release, which lacks these fields, then computes the same digest.
     """

@@ -15,13 +15,11 @@ from typing import Final, NamedTuple
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import EntryKind, SourceKind
 from tallymark_protocol.periods.boundaries import Period, month_of
-from tallymark_store.ledger.history.credit_queue import CreditQueue
 from tallymark_store.ledger.history.months import NO_GRANT, Entry, History, Left, Source
-from tallymark_store.ledger.notes import LateSettlement
+from tallymark_store.ledger.history.queued_replay import QueuedReplayer
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.debt import ONE_TIME
 from tallymark_store.ledger.recount.ended_months import EndedMonths
-from tallymark_store.ledger.recount.replay import Replayer
 from tallymark_store.ledger.recount.replay_state import ReplayGrant, WindowCounter
 from tallymark_store.ledger.recount.reserved_usage import ReservedUsage
 from tallymark_store.ledger.recount.shedding import ReplayRange, replay_ranges
@@ -32,7 +30,6 @@ from tallymark_store.ledger.storage.starting_points import ORIGIN
 from tallymark_store.ledger.storage.tables import DEFAULT_OFFSET, Rows
 from tallymark_store.ledger.storage.usage_rows import UsageRow
 
-_FEW_GRANTS: Final = 8  # more need a `CreditQueue`
 _ENTRIES_MAX: Final = 1_000  # of a month; further entries are added up by kind
 
 
@@ -92,11 +89,11 @@ def _kind_of(grant: ReplayGrant) -> SourceKind:
     return "grant" if grant.every in ONE_TIME else "allowance"
 
 
-class _HistoryReplayer(Replayer):
+class _HistoryReplayer(QueuedReplayer):
     """A replay that produces a `History`. Amounts by grant have the grant's offset as their key."""
 
     def __init__(self, ledger: LedgerState, grants: AccountGrants, month: Period, now_ns: int) -> None:
-        super().__init__(ledger, grants.account, grants.feature_index, skips_measuring=True, grants=grants)
+        super().__init__(ledger, grants)
         self._month, self._last_ns = month, min(month.end_ns, now_ns)  # the last instant to pass, inclusive
         self._marks = ledger.marks.of(grants.account)
         self._paid = {offset for offset, mark in self._marks.items() if mark.is_paid}
@@ -106,7 +103,6 @@ class _HistoryReplayer(Replayer):
         self._opening = self._closing = Left()
         self._paid_at: dict[int, int] = {}
         self._rolled_over = self._over = 0
-        self._credits: CreditQueue | None = None
         self._calendar_ends = calendar_ends(ledger, grants.feature_index, month) if self._paid else []
 
     def run_without_usage(self) -> History:
@@ -116,12 +112,7 @@ class _HistoryReplayer(Replayer):
 
     def run(self, replay_range: ReplayRange | None) -> History:
         """Replay up to the month's end, or up to the present."""
-        rows, month, sources = self._restore_start(replay_range), self._month, []
-        notes = [note for note in self._notes if isinstance(note, LateSettlement)]
-        if len(self.grants.all) > _FEW_GRANTS:
-            self._credits = CreditQueue(self.grants, self._order, notes)
-        settlements = {note.used_ns for note in notes}
-        rows = [row for row in rows if row.start_ns < month.end_ns or row.start_ns in settlements]
+        rows, month, sources = self._rows_before(self._month.end_ns, replay_range), self._month, []
         self._advance_to(self._last_ns, self._replay_rows(rows))
         if self._last_ns < month.end_ns:
             if self._credits is not None:
@@ -151,12 +142,6 @@ class _HistoryReplayer(Replayer):
         period: Period,
         reserved: Sequence[tuple[ReplayGrant, int]],
     ) -> None:
-        self._uses.clear()
-        if self._credits is not None:
-            if any(row.cost < 0 for row in rows):
-                self._credits.offer_all()
-            else:
-                self._credits.offer_for(sum(row.cost for row in rows), rows[0].start_ns)
         super()._replay_interval(rows, interval, period, reserved)
         for use in self._uses if period == self._month else ():
             time_ns = max(row.last_ns for row in rows) if self._last_ns < period.end_ns else period.end_ns
@@ -168,9 +153,6 @@ class _HistoryReplayer(Replayer):
                 elif (window := self._windows.get(grant.offset)) and window.amount == UNLIMITED:
                     self._add("unlimited", grant, time_ns, amount)
                 self._add("used", grant, time_ns, -amount)
-
-    def _add_result_rows(self, rows: Sequence[UsageRow], interval: Period, over: int, withheld: int) -> None:
-        """A history needs no new usage rows."""
 
     # ------------------------------------------------------------ boundaries
 
@@ -264,11 +246,10 @@ class _HistoryReplayer(Replayer):
         return "moved" if self._debt.has_moved(grant, time_ns) else "refunded"
 
     def _pay_debt(self, time_ns: int) -> None:
-        if self._credits is not None:
-            self._credits.offer_for(self._debt.due_max(time_ns), time_ns)
         if not self._month.start_ns <= time_ns < min(self._month.end_ns, self._last_ns + 1):
             super()._pay_debt(time_ns)
             return
+        self._offer_payers(time_ns)
         payers = [
             (grant, counter, counter.used)
             for grant in self.grants.all

@@ -31,6 +31,7 @@ from tallymark_store.ledger.storage.starting_points import (
 )
 
 ONE_TIME: Final = frozenset({0, EVERY_ADDED})  # the values of `every` of the grants that pay debt
+WRITE_OFF: Final = "erased"  # the name of the move by which an erasure writes debt off: nobody receives it
 _OWN: Final = ""  # the origin of the debt that the account's own usage has caused
 
 
@@ -61,6 +62,11 @@ class DebtReplay:
         # By a grant's offset and the start of a window, the part of the window's overage that is open debt.
         self._in_windows: Sums[tuple[int, int]] = Sums()
 
+    @property
+    def owed(self) -> int:
+        """The open debt."""
+        return sum(amount for _, amount in self._owed)
+
     def incur(
         self, excess: int, time_ns: int, in_force: Sequence[ReplayGrant], window: DrawableWindow | None
     ) -> int:
@@ -84,7 +90,7 @@ class DebtReplay:
         """Return an upper bound of what `pay_at` draws: the open debt, and what may reopen or move in."""
         reopened = sum(counter.used for grant in self._changed[time_ns] for counter in grant.counters)
         moved = sum(one.amount for one in self._grants.debt_moves if one.time_ns == time_ns)
-        return sum(amount for _, amount in self._owed) + reopened + moved
+        return self.owed + reopened + moved
 
     def pay_at(self, time_ns: int) -> int:
         """Reopen, move and pay debt at a payment instant. Return what is paid, less what is reopened."""
@@ -142,10 +148,10 @@ class DebtReplay:
 
     def has_moved(self, grant: ReplayGrant, time_ns: int) -> bool:
         """Return whether a join has set a grant's amount to 0 by `time_ns`, which is no refund."""
-        return self._moved_ns.get(grant.offset, TIME_END_NS + 1) <= time_ns
+        return self.moved_ns.get(grant.offset, TIME_END_NS + 1) <= time_ns
 
     @cached_property
-    def _moved_ns(self) -> dict[int, int]:
+    def moved_ns(self) -> dict[int, int]:
         """By a grant's offset, when a join first moved it."""
         chain, changed, found = (
             (self._grants.account, self._grants.feature_index),
@@ -178,7 +184,7 @@ class DebtReplay:
 
         The paying grant counts it as used, so an entitlement's `total_used` would have it twice.
         """
-        unpaid, running = sum(amount for _, amount in self._owed), self._running_windows(time_ns)
+        unpaid, running = self.owed, self._running_windows(time_ns)
         for key, (_, counter) in reversed(running.items()):
             stays = min(self._in_windows[key], unpaid)
             counter.beyond -= min(self._in_windows[key] - stays, counter.beyond)

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_protocol.definitions.payments import Payment, hashed
+from tallymark_protocol.definitions.payments import Payment, Returned, hashed
 from tallymark_store.ledger.storage.account_bytes import AccountBytes
 
 
@@ -31,6 +31,14 @@ class GrantPayments(AccountBytes):
         found: dict[int, Payment] = {}
         for grant, _, payment in _decode(self._values.get(account, b"")):
             found[grant] = found[grant].changed_by(payment) if grant in found else payment
+        return found
+
+    def returns(self, account: int) -> dict[int, list[tuple[int, Returned]]]:
+        """Return by grant each `Payment.returned` after its time. A later one replaces the earlier ones."""
+        found: dict[int, list[tuple[int, Returned]]] = {}
+        for grant, time_ns, payment in _decode(self._values.get(account, b"")):
+            if payment.returned is not None:
+                found.setdefault(grant, []).append((time_ns, payment.returned))
         return found
 
     def find(self, stripe_id: str, accounts: Iterable[int]) -> list[tuple[int, int]]:

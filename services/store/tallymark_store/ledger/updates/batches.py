@@ -94,7 +94,9 @@ def apply_batch(
                 first += 1
                 continue
             end = first + 1 if has_draws else found.end_of_new_grants(first)
-            grant_changes.make_grants(ledger, data, columns, found, first, end, base_offset, append_ns)
+            grant_changes.make_grants(
+                ledger, data, columns, found, first, end, base_offset, append_ns, version=version
+            )
             first = end
     if has_draws:
         draws.draw(

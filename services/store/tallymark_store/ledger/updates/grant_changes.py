@@ -30,9 +30,16 @@ from tallymark_protocol.definitions.features import (
 )
 from tallymark_protocol.definitions.payments import Payment
 from tallymark_protocol.definitions.takeovers import block_of, replaced_by
-from tallymark_store.fold.rules import V7_EXACT_REFUNDS, V14_DEBT, V14_FORWARDED_CHANGES, V15_TAKEOVERS
+from tallymark_store.fold.rules import (
+    V7_EXACT_REFUNDS,
+    V14_DEBT,
+    V14_FORWARDED_CHANGES,
+    V15_ROLL_FORWARDS,
+    V15_TAKEOVERS,
+)
 from tallymark_store.ledger.grants.grant_events import GrantEvents, key_of
 from tallymark_store.ledger.notes import (
+    AmountAfterMove,
     AmountBackdated,
     AmountForwarded,
     ChangeToForward,
@@ -64,6 +71,8 @@ def make_grants(
     end: int,
     offset: int,
     append_ns: int,
+    *,
+    version: int,
 ) -> None:
     """Create the grants of the events `[first, end)` of `found`."""
     feature_indexes, events = found.feature_indexes[first:end], found.events[first:end]
@@ -88,7 +97,7 @@ def make_grants(
         )
     if found.marked:
         _mark_new_grants(
-            ledger, account_numbers(data, columns)[events].tolist(), found, first, offset, append_ns
+            ledger, account_numbers(data, columns)[events].tolist(), found, first, offset, append_ns, version
         )
     while first < end:
         first = core.make_grants(
@@ -128,7 +137,13 @@ def _mark_moved_grants(ledger: LedgerState, data: Bytes, columns: Ints, events: 
 
 
 def _mark_new_grants(
-    ledger: LedgerState, accounts: list[int], found: GrantEvents, first: int, offset: int, append_ns: int
+    ledger: LedgerState,
+    accounts: list[int],
+    found: GrantEvents,
+    first: int,
+    offset: int,
+    append_ns: int,
+    version: int,
 ) -> None:
     """Store the marks and payments of the events of `found` from `first` on, which belong to `accounts`."""
     for index, account in enumerate(accounts, first):
@@ -141,6 +156,23 @@ def _mark_new_grants(
             payment = _dated(terms.payment, terms.starts_ns or append_ns, append_ns)
             ledger.payments.add(account, PaymentChange(grant, append_ns, payment), offset)
             note_payment(ledger, account, found.feature_indexes.item(index), payment, offset, append_ns)
+        elif terms.is_paid and (terms.starts_ns or 0) > append_ns and version >= V15_ROLL_FORWARDS:
+            _note_early_payment(ledger, account, grant, offset, append_ns)
+
+
+def _note_early_payment(ledger: LedgerState, account: int, grant: int, offset: int, append_ns: int) -> None:
+    """Note that a grant is paid before it starts. A grant without a payment counts as paid at its start."""
+    if grant not in ledger.payments.of(account):
+        ledger.payments.add(account, PaymentChange(grant, append_ns, Payment(paid_ns=append_ns)), offset)
+
+
+def note_early_payments(ledger: LedgerState, offset: int, append_ns: int) -> None:
+    """Date the paid grants that haven't started when rules version 15 begins."""
+    grants = ledger.tables.grants if ledger.features else None
+    future = [] if grants is None else grants[grants["starts_ns"] > append_ns][["account", "offset"]].tolist()
+    for account, grant in sorted(future):
+        if grant in ledger.marks.paid(account, ever=False):
+            _note_early_payment(ledger, account, grant, offset, append_ns)
 
 
 def _dated(payment: Payment, starts_ns: int, append_ns: int) -> Payment:
@@ -236,6 +268,9 @@ def _apply_change(
         _backdate_amount(ledger, row, terms.starts_ns, terms.amount, offset, append_ns, position=position)
     if forwards and (terms.changes_credits or terms.revises >= 0) and was_moved_by_join(ledger, row):
         ledger.notes.add(ChangeToForward(offset, account, feature_index, made, offset + position))
+        if terms.amount is not None and version >= V15_ROLL_FORWARDS:
+            since_ns = append_ns if terms.starts_ns is None else min(terms.starts_ns, append_ns)
+            ledger.notes.add(AmountAfterMove(offset, account, feature_index, made, since_ns, terms.amount))
         terms = terms._replace(amount=None)
     if terms.is_marked:
         ledger.marks.add(account, MarkChange(made, append_ns, terms.is_paid, terms.label), offset)
@@ -244,6 +279,8 @@ def _apply_change(
             payment = _dated(payment, int(grant["starts_ns"]), append_ns)
         time_ns = append_ns if terms.starts_ns is None else min(terms.starts_ns, append_ns)
         ledger.payments.add(account, PaymentChange(made, time_ns, payment), offset)
+    elif terms.is_paid and int(grant["starts_ns"]) > append_ns and version >= V15_ROLL_FORWARDS:
+        _note_early_payment(ledger, account, made, offset, append_ns)
     if terms.revised:
         _revise_grant(ledger, row, terms.revised, terms.revises if forwards else -1, offset)
         return
@@ -283,6 +320,11 @@ def _add_moved_note(ledger: LedgerState, row: int, offset: int) -> None:
     grant = ledger.tables.grants[row]
     if (feature_index := int(grant["feature"])) in ledger.versions.recount_starts:
         ledger.notes.add(GrantMoved(offset, int(grant["account"]), feature_index, int(grant["offset"])))
+
+
+def end_grant(ledger: LedgerState, row: int, offset: int, append_ns: int) -> None:
+    """Let a grant expire now."""
+    _change_grant(ledger, row, Terms(None, None, None, append_ns), offset, append_ns, has_v7_rules=True)
 
 
 def _change_grant(
