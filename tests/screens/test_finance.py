@@ -117,7 +117,7 @@ async def test_a_chart_by_member_has_the_largest_members_and_the_others(world, m
 async def test_a_balance_explains_itself_to_finance_and_to_the_customer(world):
     client, page, base = world
     text = await page.go(f"{base}#/balances")
-    has(text, "at the end of January 2040 $43.49 Paid credits of 1 account", "may change", "now $43.49")
+    has(text, "Paid credits in January 2040", "may change", "now $43.49 Paid credits of 1 account")
     await page.run(SAVED)
     await page.click("Export the balances of January 2040")
     await page.text_with("2040: done")
@@ -143,6 +143,30 @@ async def test_a_balance_explains_itself_to_finance_and_to_the_customer(world):
     has(await shown(page, "Balance now $43.91"), "Opening balance $43.49", "+$5.00", "Used -$4.58")
     await press(page, "Earlier month")
     has(await shown(page, "Closing balance $43.49"), "Credits Top-up Jan 1 +$50.00", "Used Top-up -$6.50")
+
+
+@pytest.mark.long
+async def test_finance_closes_a_month_and_finds_the_journal_and_each_payment(world):
+    client, page, base = world
+    payment = {"price": 9, "currency": "USD", "stripe_id": "pi_1", "starts_at": noon(1, 30)}
+    await client.grant("globex", "ai", 10 * DOLLAR, id="order-2", label="<b>Pack</b>", **payment)
+    await page.go(f"{base}#/balances")
+    await page.click("close the month")
+    await page.click("Close the month")
+    await page.click("Yes, close the month")
+    await page.text_with("Closed 2 bills")
+    await client.ingest(call("acme", "large", 100_000, noon(1, 31)))
+    text = await page.go(f"{base}#/balances")
+    has(text, "final", "Owed at the start $0.00 Bought $59.00 Used -$6.50", "Owed at the end $52.50")
+    has(text, "acme Bought: Top-up none $50.00", "2040-01-30 globex Bought: <b>Pack</b> pi_1 $9.00")
+    assert await violations_of(page) == []
+    await page.run(SAVED)
+    await page.click("Export by account")
+    await page.text_with("account: done")
+    assert ",0.00,50.00,-6.50,0.00," in await page.run("saved[0].text()")
+    has(
+        await page.click("→"), "Owed at the start $52.50", "earlier months -$1.00", "January 2040 Used -$1.00"
+    )
 
 
 @pytest.mark.long

@@ -368,6 +368,8 @@ test("a balance's history names a top-up", async () => {
   const { entries, paidClosing } = await admin.balanceHistory(account, feature);
   assert.deepEqual(entries.map(({ kind, amount, label }) => [kind, amount, label]), [["grant", "10", "Top-up"], ["used", "-3", "Top-up"]]);
   assert.deepEqual([paidClosing, (await admin.paidCredits(feature)).outstanding], ["7", "7"]);
+  const { features: [{ lines: [line] }] } = await admin.rollForward(new Date().toISOString().slice(0, 7), { feature, byAccount: true });
+  assert.deepEqual([line.account, line.bought, line.used, line.closing], [account, "10", "-3", "7"]);
 });
 
 /** Returns the code of a new metric, on which a new feature draws. */

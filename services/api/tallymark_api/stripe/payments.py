@@ -144,8 +144,9 @@ class Payments:
                     grants[index] = await self._follow(name, grant, money)
                 except InvalidRequestError, NotFoundError:  # say, an erased account has the credits
                     is_done = False
-            for one in erased:
-                await self._note_erased(one, money)
+            unerased = (one for one in found if not one.is_erased)
+            for one in (*erased, *(one for one, grant in zip(unerased, read, strict=True) if grant is None)):
+                await self._note_money(one, money)
             if money.refunded and (not is_done or await self._have_moved(erased)):
                 await self._notices.add(Mismatch("refund", _UNCHANGED, name, found[0].account_id))
         else:
@@ -251,7 +252,8 @@ class Payments:
         moved = {(join.account_id, credit) for join in joins for credit in join.credits}
         return any((one.account_id, JoinCredit(one.feature, one.offset)) in moved for one in erased)
 
-    async def _note_erased(self, grant: PaidGrant, money: Money) -> None:
+    async def _note_money(self, grant: PaidGrant, money: Money) -> None:
+        """Note what went back for a grant whose events are erased or gone. The roll-forward shows it."""
         for change in returns.changes_of(_without_events(grant), money, 0):
             self._check_owner()
             asked = ErasedGrantReturn(grant.account_id, grant.offset, change.returned, change.since_ns)

@@ -18,7 +18,7 @@ class PaidGrantsFind(NodeCall, frozen=True, tag="paid_grants_find"):
 
 
 class ErasedGrantReturn(NodeCall, frozen=True, tag="erased_grant_return"):
-    """Note what went back of the payment for an erased account's grant, as that account accepts no events.
+    """Note what went back of the payment for a grant that no event can change, such as an erased account's.
 
     The answer is a PaidGrants without grants.
     """

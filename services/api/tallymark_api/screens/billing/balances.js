@@ -1,4 +1,4 @@
-// The balances screen: the paid credits that are outstanding, or what one account's balance consists of and how it came about.
+// The balances screen: the paid credits of all accounts, or what one account's balance consists of and how it came about.
 
 import { ask, isUnknown, textOf } from "../common/api.js";
 import { address, amountCell, amountText, badge, empty, figure, h, link, moment, saveText, table } from "../common/elements.js";
@@ -8,6 +8,7 @@ import { act, form, live } from "../common/parts.js";
 import { chosenMonth, days, later, monthLinks, nameOf, thisMonth } from "../common/spans.js";
 import { choiceOf, withoutFeatures } from "../spend/choices.js";
 import { stateOf } from "./lines.js";
+import { rollForward } from "./roll_forward.js";
 
 /**
  * @import {Feature} from "../spend/figures.js"
@@ -16,7 +17,6 @@ import { stateOf } from "./lines.js";
  * @typedef {{feature: Feature, account: string, zone: string}} Holder
  */
 
-const RENEWED_MS = 60_000; // a past month's credits are read from every account
 /** @type {Record<string, string>} */
 const KINDS = {
   allowance: "Allowance", grant: "Credits", used: "Used", expired: "Expired", refunded: "Refunded", moved: "Moved between accounts", debt_paid: "Debt paid",
@@ -69,13 +69,12 @@ async function monthHistory({ feature, account, zone }, month) {
 }
 
 /**
- * Returns the paid credits of all accounts: now, or at the end of a month.
+ * Returns the paid credits of all accounts now.
  * @param {Feature} feature
- * @param {string} [month]
  */
-async function outstanding({ code, unit }, month) {
-  const found = await ask("/v1/paid-credits", { feature: code, month });
-  return [figure(found.outstanding, "", unit?.name, "down"), h("p", { class: "soft" }, `Paid credits of ${many(found.accounts, "account")}. `, month && (found.is_final ? badge("final") : badge("may change until the bills are closed", "warn")))];
+async function outstanding({ code, unit }) {
+  const found = await ask("/v1/paid-credits", { feature: code });
+  return [figure(found.outstanding, "", unit?.name, "down"), h("p", { class: "soft" }, `Paid credits of ${many(found.accounts, "account")}, at face value.`)];
 }
 
 /**
@@ -88,9 +87,9 @@ function ofAllAccounts(feature, month) {
   const save = async () => saveText(`${feature.code} balances ${month}`, "csv", await textOf("/v1/balance-history/export", { feature: feature.code, month }));
   const open = (/** @type {{holder: string}} */ { holder }) => location.assign(address(["balances"], { feature: feature.code, account: holder }));
   return [monthLinks(["balances"], month, { feature: feature.code }, present),
-    month < present && live(`Outstanding at the end of ${nameOf(month)}`, () => outstanding(feature, month), {}, RENEWED_MS),
-    live("Outstanding now", () => outstanding(feature), { class: month >= present && "wide" }),
-    h("section", {}, h("h2", {}, "All accounts"), h("p", {}, "The file has each account's opening balance, what was granted, used and expired, and the closing balance, with paid credits apart."),
+    ...rollForward(feature, month),
+    live("Outstanding now", () => outstanding(feature), { class: "wide" }),
+    h("section", {}, h("h2", {}, "All accounts"), h("p", {}, "The file has each account's billing month, also with its allowances and gifts: the opening balance, what was granted, used and expired, and the closing balance, with paid credits apart."),
       act(`Export the balances of ${nameOf(month)}`, save)),
     h("section", {}, h("h2", {}, "One account"), form([["holder", "Its name", { required: true }]], "Show its balance", open))];
 }
