@@ -9,6 +9,7 @@ import datetime as dt
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from decimal import Decimal
 from typing import Any
 
 from tallymark import AsyncClient, Event, OutcomeUnknownError, TallymarkError
@@ -54,7 +55,7 @@ class History:
         counts: of the steps.
         has_debt: whether most grants are small and hard, and some start in the future or are refunded.
         has_spend: whether events have members, and some lie beside a change of rates.
-        has_marks: whether grants have labels, and some are paid.
+        has_marks: whether grants have labels, and some are paid, most of those with a price.
     """
 
     client: AsyncClient
@@ -162,7 +163,7 @@ class History:
         """Erase the second account."""
         self.is_erased = True
         self.counts["erase"] += 1
-        replay = self.facts.replay(self.now)
+        replay, self.facts.erased = self.facts.replay(self.now), self.now
         self.facts.final_amounts, self.facts.final_debts = replay.moved_amounts, replay.moved_debts
         await done(self.client.accounts.erase, self.facts.accounts[1])
         if subscriber := self.subscribers.pop(self.facts.accounts[1], None):
@@ -330,9 +331,20 @@ class History:
         if self.has_marks:
             grant.is_paid = self._rng.random() < 0.5
             terms |= {"paid": grant.is_paid, "label": f"grant {grant.id}"}
+            self._note_payment(grant)
+            if grant.is_paid and not grant.every and (number := len(self.facts.grants) % 4):
+                grant.price, grant.currency = (
+                    (7 * grant.amount + 3) * (number - 1),
+                    ["USD", "EUR"][number % 2],
+                )
+                terms |= {"price": Decimal(grant.price) / 100, "currency": grant.currency}
         await done(self.client.grant, grant.account, "credits", grant.amount, id=grant.id, **terms)
         self._trace(grant.account, "gets %s", grant)
         self.facts.grants.append(grant)
+
+    def _note_payment(self, grant: Grant) -> None:
+        if grant.is_paid and grant.paid is None and self.now < grant.starts:
+            grant.paid = self.now
 
     async def _refund(self) -> bool:
         """Give a new amount, mostly a lower one, to a one-time grant that no join has moved."""
@@ -375,6 +387,7 @@ class History:
             return False
         grant = self._rng.choice(self.facts.grants)
         grant.is_paid = not grant.is_paid
+        self._note_payment(grant)
         marks = {"paid": grant.is_paid, "label": f"grant {grant.id} of {self.now:%m-%d}"}
         await done(self.client.change_grant, grant.account, "credits", grant.id, **marks)
         self._trace(grant.account, "marks %s", grant)

@@ -79,6 +79,9 @@ class Grant:
     starts: dt.datetime
     expires: dt.datetime = NEVER
     every: str | None = None
+    price: int = 0  # in cents
+    currency: str = ""  # empty: the grant has no price
+    paid: dt.datetime | None = None  # when, if that is before its start
     is_soft: bool = True
     id: str = ""
     is_paid: bool = False
@@ -120,6 +123,7 @@ class Facts:
     lowerings: list[Lowering] = field(default_factory=list)
     debt_switches: list[dt.datetime] = field(default_factory=list)  # `carry_debt` goes on and off, in turn
     subscriptions: dict[tuple[str, str], list[Fact]] = field(default_factory=dict)  # by account and group
+    erased: dt.datetime = NEVER  # when the second account was erased
     default: int = 0  # the monthly amount of the default plan, from the feature's creation on; 0: none
     lasts: dt.timedelta = 260 * DAY  # from the feature's creation to the end of the timelines
     _timelines: dict[tuple[object, ...], list[Phase]] = field(default_factory=dict)
@@ -135,6 +139,10 @@ class Facts:
     def name(self, account: str, month: Span) -> str:
         """Return the name of a month."""
         return self.months(account).name(month)
+
+    def is_erased(self, account: str, time: dt.datetime) -> bool:
+        """Return whether an account is erased at an instant, which has ended its grants."""
+        return self.erased <= time < NEVER and account == self.accounts[1]
 
     def default_at(self, time: dt.datetime) -> int:
         """Return the default plan's amount at an instant."""
@@ -317,6 +325,7 @@ class Replay:
     Attributes:
         drawn: all that events have drawn.
         moved_amounts: of the grants that joins and separations have made.
+        origins: by the position of each of those grants, that of the grant whose credits it has.
         debts: by account.
         moved_debts: the amounts that the join and the separation have moved.
     """
@@ -324,6 +333,7 @@ class Replay:
     def __init__(self, facts: Facts) -> None:
         self.drawn: list[Drawn] = []
         self.moved_amounts = list(facts.final_amounts)
+        self.origins: dict[Source, int] = {}
         self.debts = {account: Debt() for account in facts.accounts}
         self.moved_debts = list(facts.final_debts)
         self._facts = facts
@@ -373,7 +383,9 @@ class Replay:
         return [
             position
             for position, one in self._grants.items()
-            if one.account == account and one.starts <= time < one.expires
+            if one.account == account
+            and one.starts <= time < one.expires
+            and not self._facts.is_erased(account, time)
         ]
 
     def usable(self, account: str, time: dt.datetime) -> dict[Source, list[Piece]]:
@@ -411,6 +423,11 @@ class Replay:
             else sum(one.amount for one in pieces if one.expires > end)
             for source, pieces in self.usable(account, end - TICK).items()
         }
+
+    def holder(self, position: int) -> str:
+        """Return the account that has a grant's credits."""
+        moved = [new for new, origin in self.origins.items() if origin == position]
+        return self._grants[moved[-1] if moved else position].account
 
     def is_paid(self, source: Source) -> bool:
         """Return whether a source is a paid grant."""
@@ -513,6 +530,7 @@ class Replay:
                 is_paid=grant.is_paid,
             )
             self._moved.append(new)
+            self.origins[new] = self.origins.get(position, position)
             grant.amount = 0
         self._pay_debt(self._facts.accounts[not move.is_join], move.time)
 

@@ -9,11 +9,15 @@ from msgspec.structs import replace
 from tallymark_ingest.operations import join_credits, join_debts
 from tallymark_protocol.messages import ChangeKind, ReviewFlag
 from tallymark_query.bills import differences, joined_lines, reviews, senders
+from tallymark_query.roll_forwards import purchases
+from tallymark_query.roll_forwards.months import Facts
+from tallymark_query.roll_forwards.reader import RollForwardReader
 from tallymark_store.calls.bills import histories
 from tallymark_store.calls.bills.pages import BillsPage
 from tallymark_store.calls.spend.ranges import Scope
 from tallymark_store.corrections.metrics import AffectedMetrics
 from tallymark_store.fold import fold
+from tallymark_store.fold.billing import bills as fold_bills
 from tallymark_store.fold.billing.bills import Bills
 from tallymark_store.ledger.decisions import subscription_changes
 from tallymark_store.ledger.decisions.subscription_changes import Schedule
@@ -26,6 +30,7 @@ from tallymark_store.ledger.rules.draw_order import Tranche
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
 from tallymark_store.ledger.rules.terms import Periods
 from tallymark_store.ledger.rules.timelines import Derivation
+from tallymark_store.partition import judged_state
 
 from ..mutation import Mutation, Patch
 from .simulation import ONLY_BILLS, Options
@@ -152,6 +157,9 @@ _DEBT = Options(
     count=3, rounds=5, steps=12, faults=False, sender=False, plans=False, metrics=("sum",), **ONLY_BILLS
 )
 _BALANCES = Options(count=4, rounds=4, faults=False, sender=False, metrics=("sum",))
+_CREDITS = Options(
+    count=4, rounds=4, stores=1, faults=False, sender=False, plans=False, spend=False, metrics=("sum",)
+)
 
 ALL = [
     Mutation(
@@ -219,6 +227,28 @@ ALL = [
         "BILL-9",
         _BALANCES,
         lambda: [(histories, "between", lambda replayed, *_: replayed)],
+    ),
+    Mutation("correct_no_final_month", "BILL-10", _CREDITS, lambda: [(Facts, "corrections", lambda *_: [])]),
+    Mutation(
+        "lose_sight_of_moved_credits",
+        "BILL-10",
+        _CREDITS,
+        lambda: [(RollForwardReader, "_successors", lambda *_: [])],
+    ),
+    Mutation(
+        "count_credits_at_face_value",
+        "BILL-10",
+        _CREDITS,
+        lambda: [(purchases, "_price_of", lambda grant, most, _: (most, most, grant.currency or ""))],
+    ),
+    Mutation(
+        "store_no_final_month", "BILL-10", _CREDITS, lambda: [(fold_bills, "add_records", lambda *_: None)]
+    ),
+    Mutation(
+        "leave_erased_accounts_unsettled",
+        "BILL-",
+        _CREDITS,
+        lambda: [(judged_state, "settle_accounts", lambda *_: None)],
     ),
     Mutation("pay_for_a_trial", "BILL-", _PLANS, _pay_for_a_trial),
     Mutation(

@@ -14,6 +14,8 @@ BILL-8  each row of a split of spend is the cost of the model's events, and a bi
         with its adjustments
 BILL-9  each month of a balance's history adds up, continues the month before, has the model's usage and
         balance, and never changes once it is closed
+BILL-10 each calendar month's roll-forward adds up, continues the month before, has the model's money with its
+        corrections, and never changes once it is final
 """
 
 from __future__ import annotations
@@ -70,6 +72,7 @@ from .readers import (
     of_bills,
     plan_overage_left,
 )
+from .roll_forward import RollForwardCheck
 from .rounds import FAILOVERS, RoundSimulation
 from .spend import SpendCheck
 from .timelines import Version
@@ -91,7 +94,7 @@ class Options(calls.Options, kw_only=True):
     debt: bool = True  # whether the feature carries debt, most of the time
     commitments: bool = True  # whether some plans have yearly allowances
     spend: bool = True  # whether rates of all kinds change and are dated back, and spend is checked
-    balances: bool = True  # whether grants have marks, and the histories of balances are checked
+    balances: bool = True  # whether grants have marks, and histories and roll-forwards are checked
     sender: bool = True  # whether a sender reports the metric "sum", which takes a quarter of the time
     metrics: tuple[str, ...] = METRICS  # the feature needs only "sum", which makes a run much quicker
 
@@ -121,6 +124,7 @@ class BillSimulation(RoundSimulation):
         self._default = self.rng.choice((0, 30, 80)) if options.plans else 0
         self._counts = Counter[str]()
         self._balances = BalanceCheck(self._numbers, self._counts)
+        self._roll_forwards = RollForwardCheck(self._numbers, _START, self._counts)
         self._debt_switches: list[dt.datetime] = []
         for history in self._histories:
             history.has_debt, history.facts.debt_switches = options.debt, self._debt_switches
@@ -340,6 +344,8 @@ class BillSimulation(RoundSimulation):
         if found.unanswered:
             raise SimulationError(f"BILL-1: {found}")
         self._counts["closings"] += 1
+        if account is None:
+            self._roll_forwards.note_closing(name, self._now)
         for history in histories:
             for one in history.facts.accounts if account is None else [account]:
                 history.note_closing(one, name)
@@ -442,6 +448,7 @@ class BillSimulation(RoundSimulation):
             await spend.check_others(3 * len(self._histories))
         if self.options.balances:
             await self._balances.check(self._client, self._histories)
+            await self._roll_forwards.check(self._client, self._histories)
 
     async def _check_ways(self) -> None:
         """Compare the sums of all closed bills with the model, by each way out."""

@@ -28,7 +28,12 @@ def test_sim_bills_while_stores_fail() -> None:
 @pytest.mark.ci
 def test_sim_a_short_history_of_spend_and_balances() -> None:
     options = Options(count=2, rounds=3, stores=1, faults=False, sender=False, metrics=("sum", "count"))
-    assert PROFILE.check([4], options).keys() >= {"lowered_rates", "spend_rows", "entry_used"}
+    assert PROFILE.check([4], options).keys() >= {
+        "lowered_rates",
+        "spend_rows",
+        "entry_used",
+        "roll_forwards",
+    }
 
 
 @pytest.mark.parametrize("seeds", further_batches(range(100, 140), size=4, long=2))

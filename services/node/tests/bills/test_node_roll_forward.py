@@ -196,6 +196,11 @@ async def test_each_window_of_a_paid_recurring_grant_is_bought_and_late_usage_co
     assert await shop.figures(6) == {"bought": 20, "expired": -20}
     assert await shop.figures(7) == {"bought": 20, "closing": 20}
     assert await shop.corrections(7) == [("2041-05", "used", -5), ("2041-05", "expired", 5)]
+    await shop.client.change_grant("acme", "ai", "pack", paid=False)
+    assert [one[1:] for one in await shop.corrections(7) if one[0] == "2041-06"] == [
+        ("bought", -20),
+        ("expired", 20),
+    ]
 
 
 async def test_many_top_ups_and_shed_months_give_the_same_figures(shop):

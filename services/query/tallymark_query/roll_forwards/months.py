@@ -15,7 +15,6 @@ import msgspec
 from tallymark_protocol.messages import UNTOLD_MONTH, MovementKind
 from tallymark_query.roll_forwards.purchases import Key, Purchase, Totals, Unit, totals_before
 
-REVIEWED_MONTHS: Final = 12  # the correction of an earlier month names neither its month nor its grant
 NO_GRANT: Final = -1
 
 
@@ -75,13 +74,11 @@ class Facts:
         earlier = before.written_off_ever if before and is_continued else self._debts.get(month, (0, 0))[1]
         return Month("", [*corrections, *self._movements(month)], *ending, written_off - earlier)
 
-    def needs_review(self, month: int, before: Month) -> bool:
+    def needs_review(self, month: int, before: Month, *, has_recurring: bool) -> bool:
         """Return whether a month may have corrections. The totals of a recurring grant can't tell."""
         if before.balances is None or month in self._unknown:
             return False
-        return any(one[0].credit.is_recurring for one in self._purchases) or bool(
-            self._rest(month, before, ())
-        )
+        return has_recurring or bool(self._rest(month, before, ()))
 
     def corrections(
         self, month: int, before: Month, past: Facts, final: Mapping[int, Month]

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.debt_moves import BACK_SUFFIX
 from tallymark_protocol.messages import (
+    REVIEWED_MONTHS,
     AccountCredits,
     Consistency,
     CreditsFeature,
@@ -19,7 +20,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.periods.bill_periods import month_spec
 from tallymark_protocol.rules.joins import JoinRecord, name_of
 from tallymark_protocol.values.identifiers import partition_of
-from tallymark_query.roll_forwards.months import NOTHING, REVIEWED_MONTHS, Facts, Month, decode_month
+from tallymark_query.roll_forwards.months import NOTHING, Facts, Month, decode_month
 from tallymark_query.roll_forwards.purchases import Part, Unit
 from tallymark_runtime.stores.requests import Asking
 
@@ -89,7 +90,7 @@ class RollForwardReader:
                 befores[account] = (
                     decode_month(one.records[first - 1]) if first - 1 in one.records else NOTHING
                 )
-                if facts[account].needs_review(first, befores[account]):
+                if facts[account].needs_review(first, befores[account], has_recurring=one.has_recurring):
                     reviewed[first][account] = first - REVIEWED_MONTHS, []
         corrections = {}
         for first, wanted in reviewed.items():

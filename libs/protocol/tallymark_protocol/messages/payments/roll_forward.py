@@ -12,7 +12,8 @@ from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import Permissions, Right, check_metrics
 
 MovementKind = Literal["bought", "used", "expired", "refunded", "lost", "written_off", "moved"]
-UNTOLD_MONTH: Final = -1  # of a correction whose month can't be told
+REVIEWED_MONTHS: Final = 12  # the correction of an earlier month names neither its month nor its grant
+UNTOLD_MONTH: Final = -1  # the month of such a correction
 
 
 class MovementRow(Message, frozen=True, gc=False):
@@ -152,6 +153,8 @@ class AccountCredits(Message, frozen=True):
     unknown: dict[int, str]  # by month, why the credits at its start can't be told
     records: dict[int, bytes]  # by month, the stored roll-forwards from the one before `first_month` on
     texts: dict[int, tuple[str, str]] = {}  # by a grant's offset, its label and Stripe's id
+    # Whether a recurring grant of the `REVIEWED_MONTHS` is or was paid. Its past isn't in any state.
+    has_recurring: bool = False
 
 
 class CreditsRead(Message, frozen=True, tag="credits_read"):

@@ -9,10 +9,18 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.features import FeatureRecord
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_protocol.messages import AccountCredits, CreditsFeature, CreditsRead, StoredCredits
+from tallymark_protocol.messages import (
+    REVIEWED_MONTHS,
+    AccountCredits,
+    CreditsFeature,
+    CreditsRead,
+    StoredCredits,
+)
 from tallymark_protocol.model import PeriodType
 from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number, month_spec, named_month
 from tallymark_protocol.periods.boundaries import Period, resolve
@@ -31,6 +39,7 @@ from tallymark_store.ledger.features.versions import Versions
 from tallymark_store.ledger.history.credits import MonthlyCredits, replayed_credits
 from tallymark_store.ledger.notes import GrantMoved
 from tallymark_store.ledger.reads.debts import debtors
+from tallymark_store.ledger.recount.debt import ONE_TIME
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.marks import UNMARKED
@@ -199,9 +208,10 @@ class _Page:
             first = self._first_month(account, rows, names) if is_first else self._final.stop
         first = max(first, self._final.start)
         stored = {} if ids or not rows else self._stored_months(account, range(first - 1, month + 1))
+        has_recurring = self._has_recurring(account, rows, first - REVIEWED_MONTHS)
         if self._read.accounts is None:
             first = max([first - 1, *stored]) + 1  # an unfinished closing has stored these months
-            if not (names or has_debt or stored):
+            if not (names or has_debt or stored or has_recurring):
                 return None
         found = MonthlyCredits()
         if first <= month and (names or has_debt):
@@ -212,7 +222,16 @@ class _Page:
                 found = replayed_credits(ended, account, feature_index, names, starts, self._deleted_ns)
             elif not self._record.deleted:
                 found = MonthlyCredits(unknown=dict.fromkeys(months, _UNTRACKED))
-        return self._answer_for(account, first, found, stored)
+        return replace(self._answer_for(account, first, found, stored), has_recurring=has_recurring)
+
+    def _has_recurring(self, account: int, rows: Sequence[int], month: int) -> bool:
+        """Return whether a recurring grant that is or was paid has lasted into a month."""
+        grants, start_ns = self._ledger.tables.grants, self._period(max(month, FIRST_MONTH)).start_ns
+        paid = set(self._ledger.marks.paid(account, ever=True))
+        return any(
+            every not in ONE_TIME and offset in paid and expires_ns > start_ns
+            for offset, every, expires_ns in grants[list(rows)][["offset", "every", "expires_ns"]].tolist()
+        )
 
     def _answer_for(
         self, account: int, first: int, found: MonthlyCredits, stored: dict[int, bytes]
