@@ -45,3 +45,21 @@ async def test_erased_accounts_are_settled_in_the_month_of_the_upgrade(tmp_path:
         assert await figures(client, "2041-04") == (140, 0, 0, 0, 140, 30, 0)
         assert await figures(client, "2041-05") == (140, 1_000, 0, -70, 1_070, 0, 30)
         assert (await client.paid_credits("api")).outstanding == 70
+
+
+@pytest.mark.parametrize("commit", ["d807c8b", "09f8bc5"])
+async def test_credits_that_0_1_0_has_moved_count_once(tmp_path: Path, commit: str) -> None:
+    async with serving(commit, tmp_path) as address, AsyncClient(address, timeout=30) as client:
+        await client.metrics.create(MetricSchema(code="calls", agg_type=AggType.SUM))
+        await client.features.create(Feature("api", [Draw("calls")]))
+        await client.grant("trial", "api", 1_000, id="pack")
+        assert (await client.ingest([Event("trial", "calls", 300), Event("acme", "calls", 0)])).ok
+        await client.accounts.join("trial", into="acme")
+        assert (await client.ingest(Event("acme", "calls", 200))).ok
+    async with (
+        dev.running(Settings(port=0, data_dir=str(tmp_path))) as node,
+        AsyncClient(node.address, timeout=30) as client,
+    ):
+        await client.change_grant("trial", "api", "pack", price=10, currency="USD")
+        (feature,) = (await client.roll_forward((await client.bill("acme")).month)).features
+        assert [(one.currency, one.refunded, one.closing) for one in feature.lines] == [("USD", 0, 5)]

@@ -21,6 +21,7 @@ from tallymark_protocol.messages import (
     QueryRollForward,
     RollForwardPage,
 )
+from tallymark_protocol.periods.bill_periods import month_spec
 from tallymark_protocol.totals.bill_lines import sum_of_paid_credits
 
 
@@ -98,7 +99,7 @@ class AsyncBalanceCalls(AsyncClusterCalls):
         """Return how the paid credits have changed in a calendar month, in money.
 
         Args:
-            month: such as "2026-11" or "last-month", in each feature's time zone.
+            month: such as "2026-11" or "last-month". It begins and ends in each feature's time zone.
             feature: a feature's code; None: all features.
             by_account: whether each account has its own lines, with the movements of each grant.
             timeout: in seconds, for each page.
@@ -120,7 +121,7 @@ async def roll_forward_pages(
         yield (page := await client._call_new(asked, RollForwardPage, timeout, "query"))
         if not page.cursor:
             return
-        asked = replace(asked, cursor=page.cursor)
+        asked = replace(asked, month=month_spec(page.month), cursor=page.cursor)
 
 
 async def balance_pages(

@@ -46,6 +46,7 @@ from tallymark_protocol.periods.instants import Instant, instant_of_argument, rf
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.wire.codec import checked
 
+_IS_MOVED_IN: Final = "a join has made the grant, so give the payment to the original grant"
 _HAS_EXPIRED: Final = (
     "the grant ends before it starts: expires_at has passed, and without starts_at it starts now"
 )
@@ -199,7 +200,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         granted(
             await self._store_together([event], timeout, is_brief=True),
             feature,
-            causes=[] if payment is None else [ONLY_ONE_TIME_GRANTS_ARE_PRICED],
+            causes=[] if payment is None else [ONLY_ONE_TIME_GRANTS_ARE_PRICED, _IS_MOVED_IN],
             names_limit=(limit, max_overage) != (None, None),
             is_marked=(paid, label) != (None, None),
             payment=payment,

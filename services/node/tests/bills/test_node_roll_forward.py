@@ -358,6 +358,9 @@ async def test_moved_credits_keep_their_price_and_a_join_adds_up_to_nothing(shop
     await shop.use(0, account="globex")
     await shop.client.accounts.join("acme", into="globex")
     await shop.use(200, account="globex")
+    (moved,) = await shop.client.grants("globex", "ai")
+    with pytest.raises(InvalidRequestError, match="original grant"):
+        await shop.client.change_grant("globex", "ai", moved.id, price=5, currency="USD")
     await shop.close_month(5)
     await shop.client.accounts.separate("acme")
     await shop.use(100)
@@ -375,7 +378,7 @@ async def test_moved_credits_keep_their_price_and_a_join_adds_up_to_nothing(shop
 async def test_an_erasure_ends_the_grants_and_writes_credits_and_debt_off(shop):
     await shop.buy(10, 9, label="Top-up")
     await shop.buy(5, 5, name="later", starts_at=at(8, 1))
-    await shop.client.grant("acme", "ai", D(1), id="monthly", every="month")
+    await shop.client.grant("acme", "ai", D(1), id="monthly", every="month", starts_at=at(5, 1))
     await shop.use(400)
     await shop.use(250, account="globex")
     await shop.close_month(5)

@@ -37,7 +37,8 @@ from tallymark_protocol.messages import (
     StoreBills,
 )
 from tallymark_protocol.periods.account_months import MARGIN_NS
-from tallymark_protocol.periods.bill_periods import ZONE_AHEAD_MAX_NS, month_bounds, month_spec
+from tallymark_protocol.periods.bill_periods import ZONE_AHEAD_MAX_NS, month_bounds, named_month
+from tallymark_protocol.periods.names import PeriodSpec
 from tallymark_protocol.permissions import ONLY_NODES
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.roll_forwards.months import NOTHING, Month, encode_month
@@ -79,15 +80,12 @@ class RollForwardCalls:
     async def _answer(self, call: QueryRollForward) -> RollForwardPage:
         reader, position, loop = await self._reader(), self._position(call.cursor), asyncio.get_running_loop()
         until_s, features, is_final = loop.time() + _PAGE_S, list[FeatureRollForward](), True
+        month = _month_of(call.month, self._around.clock.now_ns())
         while True:
             joined = reader.joined_in(position.partition)
-            read = CreditsRead(
-                call.month, position.uid, call.feature, position.after, joined, 0, call.by_account
-            )
+            read = CreditsRead(month, position.uid, call.feature, position.after, joined, 0, call.by_account)
             page = await reader.page(position.partition, read)
-            feature, month = page.stored.feature, page.stored.month
-            if month_bounds(month).start_ns - ZONE_AHEAD_MAX_NS > self._around.clock.now_ns():
-                raise InvalidRequestError("this month hasn't begun")
+            feature = page.stored.feature
             if feature is None and call.feature is not None and position == _Position():
                 message = f"there is no feature {call.feature!r:.80} that metrics draw on"
                 raise NotFoundError(message, code=ErrorCode.NOT_FOUND)
@@ -106,7 +104,7 @@ class RollForwardCalls:
             raise NotAllowedError(ONLY_NODES)
         reader, position = await self._reader(), self._position(call.cursor)
         partition, joined = position.partition, reader.joined_in(position.partition)
-        read = CreditsRead(month_spec(call.month), position.uid, None, position.after, joined, call.ended_ns)
+        read = CreditsRead(call.month, position.uid, None, position.after, joined, call.ended_ns)
         page, is_new = await reader.page(partition, read), False
         for records in _records_of(page.buyers):
             assert page.stored.feature is not None, "buyers are of a feature"
@@ -147,6 +145,15 @@ class RollForwardCalls:
 
     def _cursor(self, position: _Position) -> str:
         return ".".join(map(str, (self._count, *position))) if position.partition < self._count else ""
+
+
+def _month_of(period: PeriodSpec, now_ns: int) -> int:
+    """Return the month that a period names. All features must get the same one, so UTC says which is last."""
+    if (month := named_month(period, now_ns)) is None:
+        raise InvalidRequestError("a roll-forward needs a calendar month, such as 2026-11 or last-month")
+    if month_bounds(month).start_ns - ZONE_AHEAD_MAX_NS > now_ns:
+        raise InvalidRequestError("this month hasn't begun")
+    return month
 
 
 def _records_of(buyers: list[Buyer]) -> Iterator[list[tuple[int, int, bytes]]]:

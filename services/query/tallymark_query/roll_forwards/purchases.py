@@ -64,7 +64,10 @@ def totals_before(purchase: Purchase, month: int, unit: Unit) -> dict[Key, int]:
         return {}
     first, last = states[0], states[-1]
     # A moved grant keeps the amount that it had at its move, and later changes reach its successor.
-    amount = first.amount + sum(
+    had = first.amount
+    if not had and len(states) > 1:  # the ledger lacks that amount for a move before rules version 13
+        had = first.used + purchase[1].credit.first_amount
+    amount = had + sum(
         state.amount - part.credit.first_amount for part, state in zip(purchase[1:], states[1:], strict=False)
     )
     amount = max(amount if first.chosen is None else min(amount, first.chosen), 0)

@@ -17,7 +17,6 @@ from tallymark_protocol.messages import (
     StoreBills,
     StoredCredits,
 )
-from tallymark_protocol.periods.bill_periods import month_spec
 from tallymark_protocol.rules.joins import JoinRecord, name_of
 from tallymark_protocol.values.identifiers import partition_of
 from tallymark_query.roll_forwards.months import NOTHING, Facts, Month, decode_month
@@ -64,11 +63,14 @@ class RollForwardReader:
         # By an account, a feature and a grant's offset, the account and the id that its credits may have got.
         self._moves = defaultdict[tuple[int, str, int], list[tuple[int, str]]](list)
         self._origins: dict[str, int] = {}  # by the id of a moved grant, where a separation returns it
+        self._received = defaultdict[tuple[int, str], list[str]](list)  # those ids, by account and feature
         for join in joins:
             for credit in join.credits:
                 name = name_of(join, credit)
                 self._moves[join.account_id, credit.feature, credit.offset].append((join.into_id, name))
                 self._origins[name] = join.account_id
+                self._received[join.into_id, credit.feature].append(name)
+                self._received[join.account_id, credit.feature].append(name + BACK_SUFFIX)
 
     def joined_in(self, partition: int) -> list[int]:
         """Return a partition's accounts whose credits a join may have moved."""
@@ -131,7 +133,7 @@ class RollForwardReader:
             by_partition[partition_of(account, self._count)][account] = asked
         for partition, own in sorted(by_partition.items()):
             while own:
-                read = CreditsRead(month_spec(month), feature.uid, has_texts=has_texts, accounts=own)
+                read = CreditsRead(month, feature.uid, has_texts=has_texts, accounts=own)
                 stored = await self._ask(partition, read)
                 if stored.feature is not None and stored.feature.uid == feature.uid:
                     found += stored.accounts
@@ -144,7 +146,13 @@ class RollForwardReader:
         self, feature: CreditsFeature, unit: Unit, month: int, buyers: Sequence[AccountCredits]
     ) -> dict[int, Facts]:
         """Follow the buyers' credits through all joins and separations."""
-        purchases = [(one, [Part(one.account_id, credit)]) for one in buyers for credit in one.credits]
+        received = await self._received_grants(feature, month, buyers)
+        purchases = [
+            (one, [Part(one.account_id, credit)])
+            for one in buyers
+            for credit in one.credits
+            if (one.account_id, credit.offset) not in received
+        ]
         unknown = {one.account_id: dict(one.unknown) for one in buyers}
         moving = purchases
         while moving := [one for one in moving if one[1][-1].credit.is_moved]:
@@ -167,6 +175,21 @@ class RollForwardReader:
                     followed.append((buyer, parts))
             moving = followed
         return _facts_of(buyers, purchases, unit, unknown)
+
+    async def _received_grants(
+        self, feature: CreditsFeature, month: int, buyers: Sequence[AccountCredits]
+    ) -> set[tuple[int, int]]:
+        """Return the account and the offset of the grants that joins have given to some accounts.
+
+        A store leaves most of them out, but it doesn't know those of joins before rules version 14.
+        """
+        wanted = {
+            one.account_id: (month, self._received[one.account_id, feature.code])
+            for one in buyers
+            if one.credits and (one.account_id, feature.code) in self._received
+        }
+        found = await self.accounts(feature, month, wanted)
+        return {(one.account_id, credit.offset) for one in found for credit in one.credits}
 
     def _successors(self, feature: CreditsFeature, part: Part) -> list[tuple[int, str]]:
         """Return the accounts and the ids of the grants to which a grant's credits may have moved."""

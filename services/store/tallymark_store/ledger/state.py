@@ -46,7 +46,7 @@ from tallymark_store.ledger.rules.prorated_grants import ProrationContext, prora
 from tallymark_store.ledger.storage.arrays import Bytes, Ints
 from tallymark_store.ledger.storage.boundary_tables import BoundaryTables
 from tallymark_store.ledger.storage.legacy_opening_balances import OpeningBalances
-from tallymark_store.ledger.storage.marks import GrantMarks
+from tallymark_store.ledger.storage.marks import UNMARKED, GrantMarks
 from tallymark_store.ledger.storage.payments import GrantPayments
 from tallymark_store.ledger.storage.pending_events import PendingEvents
 from tallymark_store.ledger.storage.recharges import Recharges
@@ -532,7 +532,12 @@ class LedgerState:
             first += 1
 
     def is_priceable(self, account: int, feature_index: int, offset: int) -> bool:
-        """Return whether the event at an offset has given a chain a one-time grant of a limited amount."""
+        """Return whether the event at an offset has given a chain a one-time grant of a limited amount.
+
+        The credits that a join has moved have the price of their original grant.
+        """
+        if self.marks.of(account).get(offset, UNMARKED).is_moved_in:
+            return False
         rows = self.tables.grants[[*self.tables.chain(account, feature_index)]]
         is_own = (rows["offset"] == offset) & rows["id"].any(axis=1)
         return bool((is_own & np.isin(rows["every"], (0, EVERY_ADDED)) & (rows["amount"] != UNLIMITED)).any())

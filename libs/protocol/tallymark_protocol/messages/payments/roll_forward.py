@@ -160,7 +160,7 @@ class AccountCredits(Message, frozen=True):
 class CreditsRead(Message, frozen=True, tag="credits_read"):
     """Read the paid credits and the debt of one feature. The answer is a StoredCredits."""
 
-    month: PeriodSpec
+    month: int
     uid: int = 0  # the feature is the first one whose uid isn't lower
     code: str | None = None  # only features with this code
     after: int = -1  # the last account of the page before

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.features import FeatureRecord
-from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.messages import (
     REVIEWED_MONTHS,
     AccountCredits,
@@ -22,7 +21,7 @@ from tallymark_protocol.messages import (
     StoredCredits,
 )
 from tallymark_protocol.model import PeriodType
-from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number, month_spec, named_month
+from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number, month_spec
 from tallymark_protocol.periods.boundaries import Period, resolve
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC, ZoneTable
 from tallymark_protocol.values.identifiers import encode_event_id
@@ -67,17 +66,15 @@ async def read_credits(
         and read.code in {None, one.feature.code}
     )
     if not uids:
-        month, final = _months_of(partition, read, UTC, now_ns())
+        month, final = _months_of(partition, read, UTC)
         return StoredCredits(month, (final.start, final.stop))
     page = _Page(partition, read, partition.judged.ledger.feature_index_of(uids[0]), offload, now_ns, recount)
     return await page.answer(uids[1] if len(uids) > 1 else None)
 
 
-def _months_of(partition: Partition, read: CreditsRead, zone: ZoneTable, now_ns: int) -> tuple[int, range]:
+def _months_of(partition: Partition, read: CreditsRead, zone: ZoneTable) -> tuple[int, range]:
     """Return the last month of a read, and the final months that retention has kept."""
-    month, horizons = named_month(read.month, now_ns, zone), partition.fold.rules.horizons
-    if month is None:
-        raise InvalidRequestError("a roll-forward needs a calendar month, such as 2026-11 or last-month")
+    month, horizons = read.month, partition.fold.rules.horizons
     if read.ended_ns:
         month = last_ended_month(month, read.ended_ns, zone)
     elif month < horizons.month:
@@ -115,7 +112,7 @@ class _Page:
         self._record = partition.judged.ledger.features[feature_index]
         self._ledger, self._deleted_ns = _before_deletion(partition.judged.ledger, self._record)
         self._records = partition.fold.month_records
-        self._month, self._final = _months_of(partition, read, self._record.zone, now_ns())
+        self._month, self._final = _months_of(partition, read, self._record.zone)
         self._periods: dict[int, Period] = {}  # by month
         self._after: int | None = None
 

@@ -28,6 +28,7 @@ from tallymark_store.ledger.storage.marks import UNMARKED
 
 _DELETED: Final = "retention has deleted the usage of this month"
 _UNSPLIT: Final = "an earlier release has counted the usage around this month's start or end as one sum"
+_UNDATED: Final = "an earlier release has moved paid credits in a join, and hasn't kept when"
 
 
 class MonthlyCredits(NamedTuple):
@@ -120,6 +121,9 @@ class _CreditReplayer(QueuedReplayer):
         opening = self._ledger.versions.recount_starts[self._feature_index]
         known_ns = opening.append_ns if opening.has_opening_balance else 0
         paid_ns = min((one.credit.paid_ns for one in self._watched), default=TIME_END_NS)
+        # A move before rules version 13 is noted long after it has set the amount to 0.
+        moves = self._debt.moved_ns
+        noted_ns = max((moves[one] for one in self._names if self._moved_amounts.get(one) == 0), default=0)
         unknown = {}
         for month, time_ns in starts.items():
             if time_ns < self._range.start.time_ns:
@@ -128,6 +132,8 @@ class _CreditReplayer(QueuedReplayer):
                 time_ns < known_ns or any(row.cost and row.start_ns < time_ns <= row.last_ns for row in rows)
             ):
                 unknown[month] = _UNSPLIT
+            elif paid_ns < time_ns <= noted_ns:
+                unknown[month] = _UNDATED
         return MonthlyCredits([one.credit for one in self._watched], self._debts, unknown)
 
     def _advance_to(self, time_ns: int, settled: ReservedUsage) -> None:
@@ -210,7 +216,7 @@ class _CreditReplayer(QueuedReplayer):
         return CreditState(
             most if amount == UNLIMITED else amount,
             most,
-            min(sum(one.used for one in counters), most),
+            min(sum(one.used for one in counters), limits.VALUE_MAX),
             "moved" if moved_ns < time_ns else self._fate(grant, end_ns, time_ns),
             None if not chosen or chosen[-1][1] == UNLIMITED else chosen[-1][1],
             returns[-1][1] if returns else None,
