@@ -26,6 +26,9 @@ class Returned(NamedTuple):
     refunded: int = 0
     lost: int = 0  # in disputes
     charged: int = 0  # the whole charge, with tax and with what else it has paid for
+    # The prices of the charge's grants that come before this one. With it, the grants' parts of a refund
+    # are rounded so that they add up.
+    earlier: int = 0
 
     def paid_part(self, bought: int) -> int:
         """Return how many of some credits the rest of the charge pays for, rounded down."""

@@ -7,6 +7,7 @@ application has passed it, as `stripe_id` or as the grant's own id. `returns` ha
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -136,17 +137,19 @@ class Payments:
         grants = await self._priced([one for one in read if one], intent, checkouts)
         erased = [one for one in found if one.is_erased]
         is_one_line = returns.is_one_line([*grants, *map(_without_events, erased)], checkouts, money.charged)
+        followed = {(one.account_id, one.offset) for one in grants}
+        others = [_without_events(one) for one in found if (one.account_id, one.offset) not in followed]
+        money_for = partial(returns.money_for, grants=[*grants, *others], money=money)
         opened, lost = returns.amounts_of(disputes or ())
         is_done = None not in read
         if is_one_line or not 0 < money.refunded + lost < money.charged:
             for index, grant in enumerate(grants):
                 try:
-                    grants[index] = await self._follow(name, grant, money)
+                    grants[index] = await self._follow(name, grant, money_for(grant))
                 except InvalidRequestError, NotFoundError:  # say, an erased account has the credits
                     is_done = False
-            unerased = (one for one in found if not one.is_erased)
-            for one in (*erased, *(one for one, grant in zip(unerased, read, strict=True) if grant is None)):
-                await self._note_money(one, money)
+            for grant in others:
+                await self._note_money(grant, money_for(grant))
             if money.refunded and (not is_done or await self._have_moved(erased)):
                 await self._notices.add(Mismatch("refund", _UNCHANGED, name, found[0].account_id))
         else:
@@ -252,9 +255,9 @@ class Payments:
         moved = {(join.account_id, credit) for join in joins for credit in join.credits}
         return any((one.account_id, JoinCredit(one.feature, one.offset)) in moved for one in erased)
 
-    async def _note_money(self, grant: PaidGrant, money: Money) -> None:
+    async def _note_money(self, grant: Bought, money: Money) -> None:
         """Note what went back for a grant whose events are erased or gone. The roll-forward shows it."""
-        for change in returns.changes_of(_without_events(grant), money, 0):
+        for change in returns.changes_of(grant, money, 0):
             self._check_owner()
             asked = ErasedGrantReturn(grant.account_id, grant.offset, change.returned, change.since_ns)
             await internal.call(self._client, asked, PaidGrants, None)

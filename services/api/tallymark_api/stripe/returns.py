@@ -10,6 +10,7 @@ of that second, so that usage just before a refund stays covered.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -55,6 +56,7 @@ class Money(NamedTuple):
     refunds: Sequence[Refund]
     disputes: Sequence[Dispute] | None  # None: the key may not read disputes
     outcomes: Mapping[str, Sequence[Outcome]] = {}  # by the refund's or dispute's id, those of recent events
+    earlier: int = 0  # as in `Returned`, for one of the grants
 
     @property
     def refunded(self) -> int:
@@ -64,9 +66,9 @@ class Money(NamedTuple):
     def returned(self, noted: Returned) -> Returned:
         """Return what has gone back, given a grant's last note. A lost dispute under appeal stays lost."""
         if self.disputes is None:
-            return Returned(self.refunded, noted.lost, self.charged)
+            return Returned(self.refunded, noted.lost, self.charged, self.earlier)
         opened, lost = amounts_of(self.disputes)
-        return Returned(self.refunded, max(lost, min(noted.lost, lost + opened)), self.charged)
+        return Returned(self.refunded, max(lost, min(noted.lost, lost + opened)), self.charged, self.earlier)
 
     def since(self, time_ns: int) -> Money:
         """Return the money without the outcomes before an instant, which a grant has followed already."""
@@ -89,7 +91,7 @@ class Money(NamedTuple):
             else replace(one, status="under_review")  # when it was decided is unknown
             for one in self.disputes or ()
         ]
-        return Money(self.charged, refunds, None if self.disputes is None else disputes)
+        return Money(self.charged, refunds, None if self.disputes is None else disputes, {}, self.earlier)
 
     def _as_of[T: (Refund, Dispute)](self, item: T, time_ns: int) -> T:
         if not (outcomes := self.outcomes.get(item.id)):
@@ -130,12 +132,18 @@ def is_one_line(grants: Sequence[Bought], checkouts: Sequence[Checkout], charged
     return is_recharge or sum(one.payment.price or 0 for one in grants) >= charged
 
 
+def money_for(grant: Bought, grants: Sequence[Bought], money: Money) -> Money:
+    """Return the money of a payment for one of its grants."""
+    place = attrgetter("account_id", "offset")
+    return money._replace(earlier=sum(one.payment.price or 0 for one in grants if place(one) < place(grant)))
+
+
 def changes_of(grant: Bought, money: Money, followed_s: int) -> list[Change]:
     """Return the changes that a grant lacks, in time order. Each one replaces all amounts from its time on.
 
     `followed_s` is as for `untaken`.
     """
-    returned = grant.payment.returned or Returned(charged=money.charged)
+    returned = (grant.payment.returned or Returned(charged=money.charged))._replace(earlier=money.earlier)
     since_ns = max(grant.followed_ns, followed_s * SECOND_NS if grant.stored_s < followed_s else 0)
     money = money.since(since_ns)
     instants = [*money.instants(), *(end_ns for end_ns, _ in grant.formerly_chosen)]

@@ -14,7 +14,7 @@ from tallymark_protocol.periods.instants import to_ns
 from tallymark_query.bills import balances
 from tallymark_store.calls.bills import balance_pages, histories, pages
 from tallymark_store.immutable_files import FileDamagedError
-from tallymark_store.ledger.history import replay
+from tallymark_store.ledger.history import queued_replay, replay
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 
 from ..features.test_node_draws import at, site  # noqa: F401 - a fixture
@@ -381,5 +381,5 @@ async def test_the_work_for_unspent_credits_grows_with_their_number_only(shop, m
     monkeypatch.setattr(AccountGrants, "counter", lambda *args: calls.append(1) or counter(*args))
     months = [sorted((await told(shop, month)).split(", ")) for month in (5, 6)]
     assert len(calls) < 30 * 100
-    monkeypatch.setattr(replay, "_FEW_GRANTS", 1_000)
+    monkeypatch.setattr(queued_replay, "_FEW_GRANTS", 1_000)
     assert [sorted((await told(shop, month)).split(", ")) for month in (5, 6)] == months

@@ -7,11 +7,13 @@ import asyncio
 import csv
 import io
 import json
+from decimal import Decimal
 
 import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
 
+from tallymark import Allowance, Draw, Feature, MetricSchema, Plan
 from tallymark_node.main import cli
 
 from ..bills.test_node_roll_forward import figures_of
@@ -68,6 +70,20 @@ async def test_a_refund_that_fails_and_a_lost_dispute_are_in_their_own_months(sh
     assert await figures(shop, 3) == {"bought": 50, "used": -12, "refunded": -10, "closing": 28}
     assert await figures(shop, 4) == {"opening": 28, "refunded": 10, "closing": 38}
     assert await figures(shop, 5) == {"opening": 38, "used": 12, "lost": -50}
+
+
+async def test_a_partial_refund_of_two_features_ties_to_the_cent(shop):
+    await shop.client.metrics.create(MetricSchema(code="images"))
+    await shop.client.features.create(Feature("pictures", [Draw("images")]))
+    bundle = {"ai": Allowance(Decimal(5), every=None), "pictures": Allowance(100, every=None)}
+    terms = {"stripe_prices": ["price_bundle"], "price_percent": {"ai": 33, "pictures": 67}}
+    await shop.client.plans.create(Plan("bundle", bundle, kind="pack", **terms))
+    bought = shop.stripe.buy(shop.stripe.customer(), {"price_bundle": 1}, reference="acme")
+    await shop.deliver()
+    assert shop.stripe.refund(bought, 15)["amount"] == 150  # 49.5 and 100.5
+    await shop.deliver()
+    found = await shop.client.roll_forward(name_of(3))
+    assert sum(one.refunded for feature in found.features for one in feature.lines) == Decimal("-1.50")
 
 
 @pytest.mark.parametrize("is_erased", [False, True])

@@ -74,9 +74,11 @@ def totals_before(purchase: Purchase, month: int, unit: Unit) -> dict[Key, int]:
     credit_count, price, currency = _price_of(bought, max(first.most, amount), unit)
     returned = first.returned or Returned()
     refunded, gone = (
-        min(_part(price, money, returned.charged), price)
-        for money in (returned.refunded, returned.refunded + returned.lost)
+        _part(returned.earlier + price, money, returned.charged)
+        - _part(returned.earlier, money, returned.charged)
+        for money in (returned.refunded, min(returned.refunded + returned.lost, returned.charged))
     )
+    gone = max(gone, refunded)  # each is rounded by itself
     kept, paid = price - gone, returned.paid_part(credit_count)
     if amount < paid:  # somebody has lowered the grant
         kept, paid = min(_part(price, amount, credit_count), kept), amount
