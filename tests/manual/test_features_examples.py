@@ -205,6 +205,16 @@ def test_a_grant_is_lowered_below_its_usage(shop, acme):
     assert acme.left() == 500
 
 
+@pytest.mark.parametrize(("terms", "lefts"), [({"priority": 10}, (48, 0)), ({}, (38, 10))])
+def test_a_gift_before_bought_credits(shop, acme, terms, lefts):
+    shop.create()
+    acme.grant(50, id="bought", paid=True)
+    shop.go_to("03-02")
+    acme.grant(10, id="gift", **terms)
+    acme.ingest(12)
+    assert (acme.left_of("bought"), acme.left_of("gift")) == lefts
+
+
 def test_an_allowance_and_two_kinds_of_credits(shop, acme):
     shop.create(Allowance(100))
     acme.grant(500, id="bought")

@@ -100,6 +100,16 @@ async def test_a_grant_gets_a_price(world):
     assert (grant.paid, grant.price, grant.currency) == (True, Decimal("4.50"), "EUR")
 
 
+async def test_the_form_puts_a_gift_before_bought_credits(world):
+    client, page, base = world
+    await page.go(f"{base}#/accounts/acme")
+    for fields, is_first in (({"paid": True}, False), ({}, True), ({"priority": "0"}, True)):
+        await submit(page, "New grant", "Grant the amount", {"amount": "500", **fields})
+        assert ("it is used before credits" in await confirm(page, "Grant the amount")) == is_first
+    assert [one.priority for one in await client.grants("acme", "ai")] == [50, 10, 0]
+    await page.text_with("priority 10")
+
+
 async def test_a_packs_price_is_divided(world):
     client, page, base = world
     await client.features.create(Feature("images"))

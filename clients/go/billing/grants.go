@@ -21,6 +21,9 @@ type GrantRequest struct {
 	Paid       bool      `json:"paid,omitempty"`  // whether the customer has bought the amount
 	Label      string    `json:"label,omitempty"` // what the customer sees, such as "Top-up"
 
+	// Of grants that expire together, the one with the lowest number is used first: 0 to 100. Nil means 50.
+	Priority *int `json:"priority,omitempty"`
+
 	// The payment of a one-time grant. With any of these fields, the grant is paid.
 	Price    string    `json:"price,omitempty"`     // money without tax, such as "9.90"
 	Currency string    `json:"currency,omitempty"`  // of the price, such as "USD"

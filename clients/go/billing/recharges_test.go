@@ -44,6 +44,11 @@ func TestARechargeIsPaidOrFails(t *testing.T) {
 	must(t, client.Grant(ctx, grant))
 	grant.PaidAt = grant.PaidAt.Add(time.Minute)
 	equal(t, errors.Is(client.Grant(ctx, grant), billing.ErrAlreadyExists), true)
+
+	gift := billing.GrantRequest{Account: "go payer", Feature: "go_credits", Amount: "10", ID: "gift", Priority: new(int)}
+	must(t, client.Grant(ctx, gift))
+	gift.Priority = nil // 0 is a priority, and not the default
+	equal(t, errors.Is(client.Grant(ctx, gift), billing.ErrAlreadyExists), true)
 }
 
 func TestAnUpdateKeepsAPacksPercentagesUnlessTheyAreGiven(t *testing.T) {

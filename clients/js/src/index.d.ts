@@ -401,10 +401,11 @@ export class Client {
   /**
    * Grants an account an amount, either once or recurring `every` day, month or year. A null amount is unlimited. `paid` marks bought credits, and customers see the `label`.
    * A one-time grant can have its payment: `price`, such as "9.90", with `currency`, `paidAt`, and the PaymentIntent's `stripeId`.
+   * Of grants that expire together, the one with the lowest `priority` is used first: 0 to 100, by default 50.
    */
   grant(account: Account, feature: string, amount: Amount | null,
     options?: { id?: string | undefined; every?: Every | undefined; startsAt?: Instant | undefined; expiresAt?: Instant | undefined; limit?: Limit | undefined; maxOverage?: Amount | undefined;
-      paid?: boolean | undefined; label?: string | undefined; price?: Amount | undefined; currency?: string | undefined; paidAt?: Instant | undefined; stripeId?: string | undefined }): Promise<void>;
+      priority?: number | undefined; paid?: boolean | undefined; label?: string | undefined; price?: Amount | undefined; currency?: string | undefined; paidAt?: Instant | undefined; stripeId?: string | undefined }): Promise<void>;
   /** Reserves an amount while `work` runs, then stores the usage that `work` reported, even if it throws. Throws LimitReachedError if too little is left. */
   reserve<T>(account: Account, feature: string, amount: Amount, work: (reservation: Reservation) => T | Promise<T>,
     options?: HoldOptions): Promise<T>;

@@ -28,6 +28,14 @@ test("a recharge is paid or fails, and its rule is removed", async () => {
   await assert.rejects(admin.recharges.set("acme", "credits", { ...TERMS, montlyMax: 5 }), /montly/);
 });
 
+test("a grant has its priority, which can't be changed", async () => {
+  await newFeature("gifts");
+  const query = { account: "wayne", feature: "gifts" };
+  await admin.grant("wayne", "gifts", 10, { id: "sorry", priority: 0 });
+  await assert.rejects(admin.request("PUT", "/v1/grants", { document: { ...query, id: "sorry", priority: 5 } }), /priority/);
+  assert.equal((await admin.request("GET", "/v1/grants", { query })).grants[0].priority, 0);
+});
+
 test("a grant has its payment, and a pack's percentages keep their features' spelling", async () => {
   await Promise.all(["aiTokens", "big_images"].map(newFeature));
   await admin.grant("wayne", "aiTokens", 10, { price: "9.90", currency: "EUR", paidAt: new Date("2026-01-05"), stripeId: "pi_1" });

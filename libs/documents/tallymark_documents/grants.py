@@ -33,6 +33,7 @@ class GrantDocument(msgspec.Struct, frozen=True, kw_only=True):
     currency: str | None  # Of the price.
     paid_at: Timestamp | None  # Null: the grant has no payment.
     stripe_id: str | None  # Of the PaymentIntent. Null: unknown, or the account is erased.
+    priority: int  # Of grants that expire together, the one with the lowest number is used first.
 
 
 def grant_document(grant: GrantState, decimals: int | None) -> GrantDocument:

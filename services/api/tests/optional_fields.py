@@ -54,6 +54,7 @@ VALUES = {
     "paid_at": PAST,
     "price": "9.90",
     "price_percent": {"plan": 100},
+    "priority": 10,
     "currency": "USD",
     "stripe_id": "pi_1",
     "late": "next_invoice",

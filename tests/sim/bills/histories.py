@@ -56,11 +56,12 @@ class History:
         has_debt: whether most grants are small and hard, and some start in the future or are refunded.
         has_spend: whether events have members, and some lie beside a change of rates.
         has_marks: whether grants have labels, and some are paid, most of those with a price.
+        has_priorities: whether one-time grants have priorities, and many expire together.
     """
 
     client: AsyncClient
     now: dt.datetime
-    has_debt = has_spend = has_marks = False
+    has_debt = has_spend = has_marks = has_priorities = False
 
     def __init__(
         self,
@@ -319,7 +320,17 @@ class History:
             starts += 20 * DAY
         # No two grants are gone at the same instant, so that their age doesn't matter.
         expires = starts + rng.choice((10, 45, 900)) * DAY + (1 + len(self.facts.grants)) * SECOND
-        await self._add_grant(Grant(account, rng.randint(20, 300), starts, expires))
+        grant = Grant(account, rng.randint(20, 300), starts, expires)
+        if self.has_priorities:
+            self._give_priority(grant)
+        await self._add_grant(grant)
+
+    def _give_priority(self, grant: Grant) -> None:
+        """Let most grants expire with another, or never. Their priorities differ, so that no age decides."""
+        others = [one for one in self.facts.grants if not one.every and grant.starts < one.expires]
+        grant.expires = self._rng.choice([grant.expires, NEVER, *(one.expires for one in others)])
+        taken = {one.priority for one in others if one.expires == grant.expires}
+        grant.priority = self._rng.choice([one for one in range(101) if one not in taken])
 
     async def _add_grant(self, grant: Grant) -> None:
         if self.has_debt:
@@ -327,6 +338,7 @@ class History:
             grant.is_soft = self._rng.random() < 0.2
         grant.id, expires = next(self._names), None if grant.expires == NEVER else grant.expires
         terms = {"every": grant.every, "starts_at": grant.starts, "expires_at": expires}
+        terms["priority"] = grant.priority
         terms["limit"] = "soft" if grant.is_soft else "hard"
         if self.has_marks:
             grant.is_paid = self._rng.random() < 0.5

@@ -26,6 +26,7 @@ DEFAULT_PLAN = "free"
 BASE, SECOND_PRODUCT = "", "voice"  # groups of base plans
 MODELS, MEMBERS = ("small", "large"), ("ann", "bob")
 COUNT, OTHERWISE = "count", ""
+PRIORITY = 50  # of allowances, and of grants without one
 Rates = dict[str, int]  # of `sum` by model, or else by member, or else OTHERWISE; and of COUNT
 
 
@@ -85,6 +86,7 @@ class Grant:
     is_soft: bool = True
     id: str = ""
     is_paid: bool = False
+    priority: int = PRIORITY
 
 
 @dataclass
@@ -450,11 +452,16 @@ class Replay:
     def _has_only_base_plan(self, sources: Iterable[Source]) -> bool:
         return [one for one in sources if not isinstance(one, int) or self._grants[one].every] == [BASE]
 
+    def _priority(self, source: Source) -> int:
+        return self._grants[source].priority if isinstance(source, int) else PRIORITY
+
     def draw(self, account: str, time: dt.datetime, cost: int) -> None:
-        """Draw a cost on what expires first."""
+        """Draw a cost on what expires first, and then by priority."""
         usable = self.usable(account, time)
         pieces = [(source, piece) for source, own in usable.items() for piece in own]
-        for source, piece in sorted(pieces, key=lambda one: (one[1].expires, one[1].resets)):
+        for source, piece in sorted(
+            pieces, key=lambda one: (one[1].expires, self._priority(one[0]), one[1].resets)
+        ):
             portion = min(cost, piece.amount)
             cost -= portion
             if isinstance(source, str):
@@ -497,7 +504,9 @@ class Replay:
 
     def _pay_debt(self, account: str, time: dt.datetime) -> None:
         """One-time grants pay debt before any usage. No allowance and no recurring grant does."""
-        for position in sorted(self._own_grants(account, time), key=lambda one: self._grants[one].expires):
+        for position in sorted(
+            self._own_grants(account, time), key=lambda one: (self._grants[one].expires, self._priority(one))
+        ):
             grant = self._grants[position]
             if not grant.every:
                 key = account, position, grant.expires
@@ -528,6 +537,7 @@ class Replay:
                 grant.expires,
                 is_soft=False,
                 is_paid=grant.is_paid,
+                priority=grant.priority,
             )
             self._moved.append(new)
             self.origins[new] = self.origins.get(position, position)

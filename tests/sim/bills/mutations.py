@@ -147,6 +147,11 @@ def _draw_without_counting_rollover() -> list[Patch]:
     return [(offers, "tranches_of", tranches_of)]
 
 
+def _recount_without_priorities() -> list[Patch]:
+    original = offers.GrantOrder.rank
+    return [(offers.GrantOrder, "rank", lambda *args: original(*args)._replace(priority=0))]
+
+
 _SMALL = Options(count=3, faults=False, debt=False, **ONLY_BILLS)
 _PLANS = Options(count=4, faults=False, debt=False, metrics=("sum",), **ONLY_BILLS)
 _TRIALS = Options(count=5, faults=False, sender=False, trials=True, metrics=("sum",), **ONLY_BILLS)
@@ -160,6 +165,7 @@ _BALANCES = Options(count=4, rounds=4, faults=False, sender=False, metrics=("sum
 _CREDITS = Options(
     count=4, rounds=4, stores=1, faults=False, sender=False, plans=False, spend=False, metrics=("sum",)
 )
+_PRIORITIES = Options(count=3, rounds=4, steps=10, faults=False, sender=False, plans=False, metrics=("sum",))
 
 ALL = [
     Mutation(
@@ -250,6 +256,7 @@ ALL = [
         _CREDITS,
         lambda: [(judged_state, "settle_accounts", lambda *_: None)],
     ),
+    Mutation("recount_without_priorities", "BILL-", _PRIORITIES, _recount_without_priorities),
     Mutation("pay_for_a_trial", "BILL-", _PLANS, _pay_for_a_trial),
     Mutation(
         "refill_after_a_pause",

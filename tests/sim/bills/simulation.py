@@ -95,11 +95,13 @@ class Options(calls.Options, kw_only=True):
     commitments: bool = True  # whether some plans have yearly allowances
     spend: bool = True  # whether rates of all kinds change and are dated back, and spend is checked
     balances: bool = True  # whether grants have marks, and histories and roll-forwards are checked
+    priorities: bool = True  # whether grants have priorities, and expire together
     sender: bool = True  # whether a sender reports the metric "sum", which takes a quarter of the time
     metrics: tuple[str, ...] = METRICS  # the feature needs only "sum", which makes a run much quicker
 
 
-ONLY_BILLS = {"commitments": False, "spend": False, "balances": False}  # options that make a run quicker
+# Options that make a run quicker.
+ONLY_BILLS = {"commitments": False, "spend": False, "balances": False, "priorities": False}
 
 
 class BillSimulation(RoundSimulation):
@@ -129,6 +131,7 @@ class BillSimulation(RoundSimulation):
         for history in self._histories:
             history.has_debt, history.facts.debt_switches = options.debt, self._debt_switches
             history.has_spend, history.has_marks = options.spend, options.balances
+            history.has_priorities = options.priorities
 
     def figures(self) -> Counter[str]:
         """Return how much has happened."""

@@ -25,7 +25,7 @@ from tallymark_store.fold.files.cell_files import SpilledFiles
 from tallymark_store.fold.rules import FIRST, LogRules
 from tallymark_store.ledger import Ledger
 from tallymark_store.ledger.storage.reservations import Reservations
-from tallymark_store.ledger.storage.tables import Tables
+from tallymark_store.ledger.storage.tables import SAVED_GRANT, Tables
 from tallymark_store.ledger.updates import draws
 from tallymark_store.partition import judge
 from tallymark_store.partition.dedup import IdFile, WindowTimes
@@ -553,7 +553,7 @@ def keep_lost_draws() -> list[Patch]:
     "a checkpoint has what uncommitted records have used up", "kill", "power", "checkpoint", recycle=True
 )
 def checkpoint_draws_ahead() -> list[Patch]:
-    return [(Tables, "folded_grants", lambda self, _applied: self.grants.copy())]
+    return [(Tables, "folded_grants", lambda self, _applied: self.grants.copy().view(SAVED_GRANT))]
 
 
 @_mutation("refused events use grants up", "kill")

@@ -16,7 +16,7 @@ from tallymark.answers.refusal_texts import refusal_text
 from tallymark.answers.results import StoredEvent
 from tallymark_protocol.amounts import DECIMALS_KEY, HasAmounts, ScaledFloat, ScaledInt, with_decimals
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import EVERY, UNLIMITED
+from tallymark_protocol.definitions.features import DEFAULT_PRIORITY, EVERY, UNLIMITED
 from tallymark_protocol.definitions.payments import Payment, is_stripe_id
 from tallymark_protocol.errors import (
     AlreadyExistsError,
@@ -149,6 +149,7 @@ class GrantState(HasAmounts, frozen=True, kw_only=True):
     currency: str | None = None  # of the price
     paid_at: dt.datetime | None = None  # None if the grant has no payment
     stripe_id: str | None = None  # of the PaymentIntent; None if unknown, or if the account is erased
+    priority: int = DEFAULT_PRIORITY  # of grants that expire together, the lowest number is used first
 
     @classmethod
     def of(cls, balance: GrantBalance, now_ns: int, event: StoredEvent | None) -> GrantState:
@@ -174,6 +175,7 @@ class GrantState(HasAmounts, frozen=True, kw_only=True):
             currency=currency,
             paid_at=None if paid_ns is None else from_ns(paid_ns),
             stripe_id=stripe_id if stripe_id and is_stripe_id(stripe_id) else None,
+            priority=balance.priority,
         )
 
 
@@ -219,13 +221,14 @@ def granted(
     names_limit: bool = False,
     is_marked: bool = False,
     payment: Payment | None = None,
+    has_priority: bool = False,
 ) -> bool:
     """Return whether the event of a grant was stored now; False: it was before.
 
     The server calls a grant invalid without saying why, so the error lists what the event leaves possible.
     `causes`: those that follow from its times.
     `names_limit`: the event says whether the limit is soft. `is_marked`: it has `paid` or a label.
-    `payment`: what it says of the grant's payment.
+    `payment`: what it says of the grant's payment. `has_priority`: its priority isn't the default.
 
     Raises:
         NotFoundError: there is no such feature, or no such grant to change.
@@ -257,7 +260,9 @@ def granted(
         if payment is not None and payment.paid_ns is not None:
             possible.append("paid_at lies in the future")
         possible = possible or [message]
-        if payment is not None:
+        if has_priority:
+            possible.append("a store isn't upgraded yet, which a priority needs")
+        elif payment is not None:
             possible.append("a store isn't upgraded yet, which a price needs")
         elif is_marked:
             possible.append("a store isn't upgraded yet, which paid and label need")

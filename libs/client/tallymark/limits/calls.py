@@ -23,6 +23,7 @@ from tallymark.reading.bill_pages import bill_page, bill_pages
 from tallymark.reading.queries import AsyncQueryCalls
 from tallymark_protocol.amounts import with_decimals
 from tallymark_protocol.definitions.features import (
+    DEFAULT_PRIORITY,
     ONLY_ONE_TIME_GRANTS_ARE_PRICED,
     change_event,
     grant_event,
@@ -75,6 +76,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         currency: str | None = None,
         paid_at: Instant | None = None,
         stripe_id: str | None = None,
+        priority: int = DEFAULT_PRIORITY,
         timeout: float | None = None,
     ) -> bool:
         """Grant an account an amount of a feature.
@@ -102,6 +104,8 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             paid_at: when the customer has paid; None means now, or the grant's start if that is earlier.
             stripe_id: the id of the PaymentIntent. A server that follows Stripe then follows its refunds and
                 disputes.
+            priority: 0 to 100. Of grants that expire together, the one with the lowest number is used first:
+                10 puts a gift before bought credits. It can't be changed later.
             timeout: in seconds, including retries.
 
         Raises:
@@ -131,6 +135,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             paid=paid,
             label=label,
             payment=payment,
+            priority=priority,
             id=self._rng.getrandbits(128) if id is None else id,
         )
         if paid or payment is not None:
@@ -149,6 +154,7 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
             names_limit=limit == "soft",
             is_marked=bool(paid or label),
             payment=payment,
+            has_priority=priority != DEFAULT_PRIORITY,
         )
 
     async def change_grant(

@@ -48,6 +48,9 @@ BELOW_CODE: Final = "below"
 PACE_CODE: Final = "pace"  # that of an account that is on course to run out
 UNCHECKED: Final = "tallymark.unchecked"  # a property of events that `otherwise` has allowed
 UNLIMITED: Final = -1  # an amount
+# Of grants that expire together, the one with the lowest priority is used first. The numbers are Stripe's.
+DEFAULT_PRIORITY: Final = 50
+PRIORITY_MAX: Final = 100
 DECIMALS_CHANGED: Final = (
     "the decimals of the metrics and the unit differ from those of the existing grants: "
     "create another feature"
@@ -77,6 +80,7 @@ _OF_USAGE: Final = "usage."  # begins the keys of a reservation's properties tha
 _MARKED: Final = ";marked"
 _PRICED: Final = ";priced"  # follows that suffix in an event that has a payment, for the same reason
 _DATED: Final = ";dated"  # precedes both in a change whose amount applies from `starts_at`
+_RANKED: Final = ";ranked"  # precedes both in a new grant that has a `priority`
 _FIRST_DRAWS_MAX: Final = 16  # the limits of release 0.1.0
 _FIRST_PRICES_MAX: Final = 1_000
 _CODE: Final = re.compile(rf"[a-zA-Z0-9_.:-]{{1,{limits.FEATURE_CODE_BYTES_MAX}}}")
@@ -136,6 +140,7 @@ class Terms(NamedTuple):
     is_paid: bool | None = None  # None: the event doesn't set it
     label: str | None = None  # None: the event doesn't set it
     payment: Payment | None = None  # what the event sets of it
+    priority: int = DEFAULT_PRIORITY  # of a new grant; it never changes
 
     @property
     def is_marked(self) -> bool:
@@ -482,6 +487,7 @@ def grant_event(
     paid: bool | None = None,
     label: str = "",
     payment: Payment | None = None,
+    priority: int = DEFAULT_PRIORITY,
     id: EventId,  # noqa: A002 - as in `Event`
 ) -> Event:
     """Return the event that makes a grant. With a payment, the grant is paid.
@@ -509,6 +515,12 @@ def grant_event(
             raise InvalidRequestError("a grant must not expire before it starts")
     if payment is not None and (every is not None or amount is None):
         raise InvalidRequestError(ONLY_ONE_TIME_GRANTS_ARE_PRICED)
+    if type(priority) is not int or not 0 <= priority <= PRIORITY_MAX:
+        raise InvalidRequestError(
+            f"priority must be a whole number from 0 to {PRIORITY_MAX}, not {priority!r:.40}"
+        )
+    if priority != DEFAULT_PRIORITY:
+        properties |= {"priority": str(priority), "amount": properties.get("amount", "") + _RANKED}
     paid = None if paid is False and payment is None else paid
     _add_marks(properties, paid, None if label == "" else label, payment)
     return _event(account, feature, amount, properties, id)
@@ -752,7 +764,7 @@ def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
     every = properties.get("every")
     text = properties.get("amount", "")
     unmarked = text.removesuffix(_PRICED).removesuffix(_MARKED)
-    amount_text, plus, overage_text = unmarked.removesuffix(_DATED).partition("+")
+    amount_text, plus, overage_text = unmarked.removesuffix(_DATED).removesuffix(_RANKED).partition("+")
     if value < 0 or (every is not None and every not in EVERY):
         return None
     try:
@@ -761,6 +773,7 @@ def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
         revised = _amount_of(properties.get("more", "0")) - _amount_of(properties.get("less", "0"))
         revises = _amount_of(properties["revises"]) if "revises" in properties else -1
         is_paid, label = _marks_of(properties)
+        priority = _priority_of(properties) if _RANKED in unmarked else DEFAULT_PRIORITY
         payment = payment_in(properties) if text.endswith(_PRICED) else None
         changes = bytes.fromhex(properties.get("changes", ""))
         starts_ns = to_ns(properties["starts_at"]) if "starts_at" in properties else None
@@ -787,7 +800,16 @@ def terms_of(value: int, properties: Mapping[str, str]) -> Terms | None:
         is_paid=is_paid,
         label=label,
         payment=payment,
+        priority=priority,
     )
+
+
+def _priority_of(properties: Mapping[str, str]) -> int:
+    """Return the priority of a new grant. Raises ValueError, also for a change of a grant."""
+    priority = _amount_of(properties.get("priority", ""))
+    if not 0 <= priority <= PRIORITY_MAX or "changes" in properties:
+        raise ValueError("invalid priority")
+    return priority
 
 
 def _amount_of(text: str) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.definitions.features import DEFAULT_PRIORITY, grants_metric
 from tallymark_protocol.definitions.payments import Payment
 from tallymark_protocol.messages.base import AccountsOfBatch, LongList, Message, Text
 from tallymark_protocol.messages.calls import Accounts, Call, Change, KeyPrefix, Metrics, NodeCall, Rule
@@ -43,6 +43,7 @@ class GrantBalance(Message, frozen=True):
     is_paid: bool = False
     label: str = ""
     payment: Payment | None = None
+    priority: int = DEFAULT_PRIORITY
 
 
 class PaceEstimate(Message, frozen=True):

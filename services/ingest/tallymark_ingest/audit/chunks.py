@@ -22,7 +22,7 @@ from tallymark_ingest.ingestion.own_chunks import Answer
 from tallymark_protocol.chunks import layout
 from tallymark_protocol.chunks.payload import COLUMNS, OK, metric_codes, parse_properties, validate_chunk
 from tallymark_protocol.chunks.single_events import positions_of, read_event
-from tallymark_protocol.definitions.features import UNLIMITED, Terms, terms_of
+from tallymark_protocol.definitions.features import DEFAULT_PRIORITY, UNLIMITED, Terms, terms_of
 from tallymark_protocol.definitions.loads import is_part, part_prefix
 from tallymark_protocol.definitions.payments import Payment
 from tallymark_protocol.definitions.voids import AMENDED, PLACE, REASON
@@ -233,6 +233,7 @@ def _described(event_id: bytes, terms: Terms, decimals: int) -> str:
         terms.overage_max is not None and f"overage up to {amount(terms.overage_max)}",
         terms.starts_ns is not None and f"from {rfc3339(terms.starts_ns)}",
         terms.expires_ns is not None and f"until {rfc3339(terms.expires_ns)}",
+        terms.priority != DEFAULT_PRIORITY and f"priority {terms.priority}",
         terms.is_paid is not None and ("paid" if terms.is_paid else "not paid"),
         currency and price is not None and f"for {from_minor(price, currency)} {currency}",
         returned and f"{(returned.refunded + returned.lost) / max(returned.charged, 1):.0%} paid back",

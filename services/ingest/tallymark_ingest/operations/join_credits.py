@@ -99,7 +99,7 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
 
     The newest used-up grants are included, and then the newest expired grants, as far as a join has room.
     A feature that has carried debt also gets an entry for the debt, before its grants. Each grant pays debt
-    as it arrives, so the feature's grants move in the order of their expiry.
+    as it arrives, so the feature's grants move in the order of their expiry and priority.
 
     Raises:
         InvalidRequestError: a grant has something left, and its event is gone.
@@ -107,7 +107,7 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
     asked = FeatureList(knows_prices=True, knows_books=True)
     features: FeaturesResult = await internal.call(client, asked, FeaturesResult, timeout)
     found, inactive = [], []
-    expiries: dict[tuple[str, int], int] = {}
+    ranks: dict[tuple[str, int], tuple[int, int]] = {}
     for feature in features.features:
         if not feature.draws:
             continue
@@ -115,7 +115,7 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
         known = await grants.balances()
         if known.debt_moves is not None:
             found.append(JoinCredit(feature.code, DEBT_OFFSET))
-            expiries |= {(feature.code, one.offset): one.expires_ns for one in known.grants}
+            ranks |= {(feature.code, one.offset): (one.expires_ns, one.priority) for one in known.grants}
         for one in known.grants:
             if one.every != 0 or one.is_of_plan or one.amount == UNLIMITED:
                 continue
@@ -130,7 +130,7 @@ async def credits_of(client: AsyncQueryCalls, account: int, timeout: float | Non
         with suppress(GoneError):
             await grants.made_at(offset)
             found.append(JoinCredit(grants.feature, offset))
-    return sorted(found, key=lambda one: expiries.get((one.feature, one.offset), 0))
+    return sorted(found, key=lambda one: ranks.get((one.feature, one.offset), (0, 0)))
 
 
 async def move(
@@ -209,6 +209,7 @@ async def move_rest(source: Grants, offset: int, target: Grants, name: str) -> S
         expires_at=None if balance.expires_ns >= TIME_END_NS else rfc3339(balance.expires_ns),
         paid=balance.is_paid,
         label=balance.label,
+        priority=balance.priority,
         id=name,
     )
     await target.store(event)  # if an earlier call has stored another amount, that amount stays

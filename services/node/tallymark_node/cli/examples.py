@@ -63,6 +63,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
         "acme api 50000 --every month --overage unlimited --id sub_2041",
         "acme credits 10000 --id payment-17",
         "acme credits 10000 --id order-18 --price 9.90 --currency USD",
+        "acme credits 500 --id apology-3 --label Sorry --priority 10",
     ],
     "grants list": ["acme"],
     "grants change": [

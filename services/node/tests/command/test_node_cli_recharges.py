@@ -68,6 +68,14 @@ def test_a_grant_gets_its_payment_at_once_or_later(tally, client):
     assert "1,200 JPY" in words(tally("grants", "list", "wayne"))
 
 
+def test_a_grant_gets_a_priority(tally, client):
+    tally("grants", "create", "stark", "ai", "10", "--id", "a")
+    assert "priority" not in words(tally("grants", "list", "stark"))
+    tally("grants", "create", "stark", "ai", "10", "--id", "b", "--priority", "0")
+    assert [one.priority for one in client.grants("stark", "ai")] == [50, 0]
+    assert "priority" in words(tally("grants", "list", "stark"))
+
+
 @pytest.mark.parametrize(
     ("arguments", "cause"),
     [
@@ -75,6 +83,7 @@ def test_a_grant_gets_its_payment_at_once_or_later(tally, client):
         (("recharges", "set", "hooli", "ai", *RULE, "--credits", "unlimited"), "can't be unlimited"),
         (("recharges", "failed", "rc_ai_x"), "is not the id of a recharge"),
         (("grants", "create", "hooli", "ai", "5", "--price", "5"), "together with currency"),
+        (("grants", "create", "hooli", "ai", "5", "--priority", "101"), "from 0 to 100"),
     ],
 )
 def test_bad_input_is_refused(tally, arguments, cause):

@@ -53,6 +53,7 @@ Every log begins with version 1. Each later version applies from its first offse
   A NAMES record may have the times of finished erasures (ADR 79).
   A grant may have a payment, and an account may have rules for recharges (ADR 81).
   An erasure settles the account, and a closing stores the roll-forward of paid credits (ADR 83).
+  A grant may have a priority (`ledger.rules.draw_order`).
   Prorated changes add up before their sum is rounded (`ledger.rules.prorated_grants`).
   The allowance for a window's unpaid rest doesn't roll over (`ledger.grants.windows`).
   Billing days, and the anchors and trials' ends that depend on other calls, follow from the facts (ADR 80).
@@ -128,6 +129,7 @@ V15_DIMENSION_FILES: Final = 15  # also erased values without a text
 V15_FILED_ERASURES: Final = 15
 V15_ERASED_SETS: Final = 15  # the entries of erased accounts' sets are no part of the state
 V15_PAYMENTS: Final = 15  # a grant can have a price
+V15_PRIORITIES: Final = 15  # a grant can have a priority
 V15_RECHARGES: Final = 15
 V15_ROLL_FORWARDS: Final = 15  # also erasures that end grants, and write debt off
 V15_EXACT_PRORATION: Final = 15

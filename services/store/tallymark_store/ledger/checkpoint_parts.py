@@ -32,6 +32,7 @@ from tallymark_store.ledger.storage.tables import (
     MONTH,
     PENDING_EVENT,
     SAVED_SIDE_ROW,
+    SAVED_WHOLE_GRANT,
     USAGE,
     Rows,
     convert_dtype,
@@ -106,7 +107,7 @@ def _recount_parts(ledger: Ledger, folded_offset: int) -> dict[str, Rows | bytes
         "ledger.versions": msgspec.msgpack.encode((times, recount_starts)),
         "ledger.usages": ledger.tables.folded_usages(folded_offset),
         "ledger.notes": ledger.notes.encode(folded_offset),
-        "ledger.opening_grants": openings.grants,
+        "ledger.opening_grants": openings.grants.view(SAVED_WHOLE_GRANT),
         "ledger.opening_months": openings.months,
         **({"ledger.shed": shed} if (shed := ledger.shed.encode(folded_offset)) else {}),
     }
@@ -135,7 +136,7 @@ def restored_ledger(parts: Mapping[str, Any], salt: int) -> Ledger:
         )
         ledger.notes = Notes(bytes(parts["ledger.notes"]))
         ledger.shed = ShedSummaries(bytes(parts.get("ledger.shed", b"")))
-        ledger.opening_balances = OpeningBalances(
+        ledger.opening_balances = OpeningBalances.saved_as(
             *(np.array(parts[f"ledger.opening_{name}"]) for name in ("grants", "months"))
         )
     if "ledger.backdated_rates" in parts:

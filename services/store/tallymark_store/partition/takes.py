@@ -44,7 +44,13 @@ from tallymark_protocol.messages import Appended, CapRefusal, CapRoom, ChunkOutc
 from tallymark_protocol.periods.boundaries import DAY_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold import SchemaTable
-from tallymark_store.fold.rules import V14_FORWARDED_CHANGES, V14_GRANT_MARKS, V15_PAYMENTS, LogRules
+from tallymark_store.fold.rules import (
+    V14_FORWARDED_CHANGES,
+    V14_GRANT_MARKS,
+    V15_PAYMENTS,
+    V15_PRIORITIES,
+    LogRules,
+)
 from tallymark_store.ledger import Ledger, key_of
 from tallymark_store.ledger.caps.counter import Caps
 from tallymark_store.ledger.features.draw_tables import MetricDraw, event_cost
@@ -116,6 +122,9 @@ def judge_grants(
     ledger.judge_new_grants(data, columns, found, verdicts)
     if rules.version < V14_GRANT_MARKS:
         verdicts[found.events[np.isin(found.pattern_of, list(found.marked))]] = int(Reason.INVALID_GRANT)
+    if rules.version < V15_PRIORITIES:
+        ranked = np.flatnonzero(found.patterns["priority"])
+        verdicts[found.events[np.isin(found.pattern_of, ranked)]] = int(Reason.INVALID_GRANT)
     if invalid := [
         at for at, one in found.marked.items() if _has_invalid_payment(one, rules.version, append_ns)
     ]:

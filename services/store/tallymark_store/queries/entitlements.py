@@ -53,6 +53,7 @@ def entitlement_result(
                 moved.get(one.offset, (0, 0)),
                 *marks.get(one.offset, UNMARKED)[:2],
                 payments.get(one.offset),
+                one.priority,
             )
             for one in balances
         ],

@@ -10,13 +10,19 @@ from tallymark_store.ledger.rules.rollover import rollover_after_window
 from tallymark_store.ledger.storage.tranches import Tranches
 
 
+def test_a_priority_decides_among_tranches_that_expire_together_and_before_the_end_of_the_window():
+    plan = DrawCandidate(Rank(10, 0, 1, -2), [Tranche(10, 5), Tranche(30, 5)], used=0)
+    gift = DrawCandidate(Rank(30, -40, 7, 0), [Tranche(30, 4)], 0)
+    assert [split_cost(cost, [plan, gift]) for cost in (5, 8, 11)] == [[5, 0], [5, 3], [7, 4]]
+
+
 def test_usage_draws_on_the_remaining_tranches_by_expiry_and_then_by_rank():
-    plan = DrawCandidate(Rank(10, 1, -2), [Tranche(10, 5), Tranche(30, 5)], used=3)
+    plan = DrawCandidate(Rank(10, 0, 1, -2), [Tranche(10, 5), Tranche(30, 5)], used=3)
     prepaid, unlimited = (
-        DrawCandidate(Rank(30, 7, 0), [Tranche(30, 4)], 0),
-        DrawCandidate(Rank(40, 0, -1), [Tranche(40, UNLIMITED)], 9),
+        DrawCandidate(Rank(30, 0, 7, 0), [Tranche(30, 4)], 0),
+        DrawCandidate(Rank(40, 0, 0, -1), [Tranche(40, UNLIMITED)], 9),
     )
-    add_on = DrawCandidate(Rank(10, 2, -3), [Tranche(10, 1)], 0)
+    add_on = DrawCandidate(Rank(10, 0, 2, -3), [Tranche(10, 1)], 0)
     offers = [unlimited, prepaid, add_on, plan]
     assert [split_cost(cost, offers) for cost in (2, 4, 9, 99)] == [
         [0, 0, 0, 2],

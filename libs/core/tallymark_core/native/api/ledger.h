@@ -65,7 +65,8 @@ typedef struct {
     int64_t offset;   /* offset of the event that created the grant */
     uint32_t feature; /* index among the partition's features */
     uint32_t next;    /* row of the next grant in the chain, plus one */
-    uint32_t every;
+    uint16_t every;
+    int16_t priority; /* less the default priority, so that a grant without one has 0 */
     /* Hash of the terms as granted. A default allowance has the feature's `rule`, and a plan's trial 1. */
     uint32_t terms;
 } tm_grant;

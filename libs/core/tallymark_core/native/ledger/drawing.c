@@ -278,18 +278,21 @@ static void narrow_to_tranche(const tm_ledger *ledger, grant_window *one) {
     one->seniority = tranche->seniority;
 }
 
-/* Compare two grants by window end, seniority and offset, as Python's `draw_order.Rank` does. */
+/* Compare two grants by window end, priority, seniority and offset, as Python's `draw_order.Rank` does. */
 static bool grant_ranks_before(const tm_ledger *ledger, grant_window one, grant_window other) {
+    const tm_grant *a = &ledger->grants[one.row], *b = &ledger->grants[other.row];
     if (one.end != other.end) return one.end < other.end;
+    if (a->priority != b->priority) return a->priority < b->priority;
     if (one.seniority != other.seniority) return one.seniority < other.seniority;
-    return ledger->grants[one.row].offset < ledger->grants[other.row].offset;
+    return a->offset < b->offset;
 }
 
 /* Whether one grant is drawn on before another. The order is that of Python's `draw_order.split_cost`. */
 static bool is_drawn_before(const tm_ledger *ledger, grant_window one, grant_window other) {
     if (other.row < 0) return true;
-    return one.expires != other.expires ? one.expires < other.expires
-                                        : grant_ranks_before(ledger, one, other);
+    if (one.expires != other.expires) return one.expires < other.expires;
+    const tm_grant *a = &ledger->grants[one.row], *b = &ledger->grants[other.row];
+    return a->priority != b->priority ? a->priority < b->priority : grant_ranks_before(ledger, one, other);
 }
 
 /* Whether overage is recorded on one grant rather than another. With usage tracking, recurring grants are

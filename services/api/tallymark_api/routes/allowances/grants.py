@@ -19,7 +19,7 @@ from tallymark_documents.amounts import AMOUNT, NUMBER, amount_of, money_of
 from tallymark_documents.grants import GrantDocument, grant_document
 from tallymark_documents.plans import LIMIT, MAX_OVERAGE
 from tallymark_documents.usage import Account
-from tallymark_protocol.definitions.features import grants_metric
+from tallymark_protocol.definitions.features import DEFAULT_PRIORITY, PRIORITY_MAX, grants_metric
 from tallymark_protocol.model import Every, Limit
 from tallymark_protocol.permissions import Right
 from tallymark_protocol.values.identifiers import decode_event_id, event_ids_named
@@ -53,6 +53,8 @@ class NewGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     # RFC 3339. Default with a price: now, or the grant's start if that is earlier.
     paid_at: str | None = None
     stripe_id: _StripeId = None
+    # Of grants that expire together, the one with the lowest number is used first. It can't be changed.
+    priority: Annotated[int, Meta(ge=0, le=PRIORITY_MAX)] = DEFAULT_PRIORITY
 
 
 class ChangedGrant(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -148,6 +150,7 @@ async def create_grant(context: ApiContext, call: Call) -> Answer:
         expires_at=wanted.expires_at,
         paid=None if wanted.paid is UNSET else wanted.paid,
         label=wanted.label,
+        priority=wanted.priority,
         **_payment_in(wanted),
     )
     return Answer(201 if is_new else 200, GrantMade(is_new))

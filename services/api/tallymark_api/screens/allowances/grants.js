@@ -11,6 +11,7 @@ import { AMOUNT, asking, changing, input, live, sure } from "../common/parts.js"
 import { EVERY, amountOf, conditionsOf, differences, termsOf } from "./terms.js";
 
 const EXPIRES = ["expires", "Expires at the start of, if ever"];
+const [GIFT_PRIORITY, DEFAULT_PRIORITY] = [10, 50];
 const BADGES = { scheduled: "plain", ended: "plain" };
 
 /** Returns the fields for a grant's label, and for whether it is paid. */
@@ -20,6 +21,13 @@ const priceFields = () => [
   input("price", "Price without tax, if known", { ...AMOUNT, required: false, title: "Money such as 10 or 9.90" }),
   input("currency", "Its currency", { placeholder: "USD", pattern: "[A-Za-z]{3}", title: "A code of three letters, such as USD" }),
 ];
+
+const priorityField = () => input("priority", "Priority: of grants that expire together, the lowest is used first", {
+  type: "number", min: 0, max: 100, placeholder: `${GIFT_PRIORITY} for a gift, otherwise ${DEFAULT_PRIORITY}`,
+});
+
+const priorityInWords = (priority) => priority !== DEFAULT_PRIORITY &&
+  `It has priority ${priority}, so it is used ${priority < DEFAULT_PRIORITY ? "before" : "after"} credits that expire at the same time and have the usual ${DEFAULT_PRIORITY}, such as bought ones.`;
 
 /** Ends a grant now, by the server's clock. */
 async function end({ account, feature, id }) {
@@ -52,14 +60,15 @@ async function effectOf(account, feature, terms) {
 
 const grantForm = (account, features, zoneOf) => asking([
   ["feature", "Feature", { options: choicesOf("feature", features.map(({ code }) => code)) }], ["amount", "Amount", AMOUNT], ["every", "Given", { options: EVERY, value: "" }], [...EXPIRES, { type: "date" }],
-], "Grant the amount", async ({ feature, amount, every, limit, max_overage: most, expires, label, paid, price, currency }) => {
+], "Grant the amount", async ({ feature, amount, every, limit, max_overage: most, expires, label, paid, price, currency, priority }) => {
   if (Boolean(price) !== Boolean(currency)) throw new Error("give the price together with its currency");
   const grant = { account, feature, id: `screens ${new Date().toISOString()}` };
   const terms = { amount, every: every || null, limit, max_overage: most || null, expires_at: expires ? midnight(expires, zoneOf(feature)) : null, label, paid: Boolean(paid || price), ...(price && { price, currency }) };
+  terms.priority = Number(priority || (terms.paid || every ? DEFAULT_PRIORITY : GIFT_PRIORITY));
   const { says, notes } = await effectOf(account, features.find(({ code }) => code === feature), terms);
   const marks = [terms.paid && `It counts as paid credits${price ? `, bought for ${inUnit(price, currency.toUpperCase())}` : ""}.`, label && `The customer sees it as “${label}”.`];
-  return { says, notes: [...notes, ...marks, expires && `The grant expires on ${midnightInWords(expires, zoneOf(feature))}.`], work: () => changing("POST", "/v1/grants", { ...grant, ...terms }), undo: () => end(grant) };
-}, ...markFields(), ...priceFields(), limitFields(""));
+  return { says, notes: [...notes, ...marks, priorityInWords(terms.priority), expires && `The grant expires on ${midnightInWords(expires, zoneOf(feature))}.`], work: () => changing("POST", "/v1/grants", { ...grant, ...terms }), undo: () => end(grant) };
+}, ...markFields(), ...priceFields(), priorityField(), limitFields(""));
 
 function changeForm(account, { feature, id, ...opened }, zone, unit) {
   const dayOf = ({ expires_at: instant }) => (instant ? day(instant, zone) : "");
@@ -87,7 +96,8 @@ export async function grantSection(account, features, billing) {
     opening("Change", () => changeForm(account, one, zoneOf(one.feature), unitOf(one.feature)), `Change the grant ${one.id}`), sure("End", () => end({ account, ...one })));
   const section = live("Grants", async () => {
     const grants = (await grantsOf(account, features)).reverse().sort((one, other) => (one.state === "ended") - (other.state === "ended"));
-    const rows = grants.map((one) => [h("span", {}, named("feature", one.feature), one.label && `: ${one.label}`, one.paid && [" ", badge(one.price === null ? "paid" : `paid ${inUnit(one.price, one.currency)}`)], h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one, unitOf(one.feature)), h("small", {}, conditionsOf(one, unitOf(one.feature)))),
+    const rows = grants.map((one) => [h("span", {}, named("feature", one.feature), one.label && `: ${one.label}`, one.paid && [" ", badge(one.price === null ? "paid" : `paid ${inUnit(one.price, one.currency)}`)],
+      one.priority !== DEFAULT_PRIORITY && [" ", badge(`priority ${one.priority}`, "plain")], h("small", { class: "id" }, one.id)), h("span", {}, amountOf(one, unitOf(one.feature)), h("small", {}, conditionsOf(one, unitOf(one.feature)))),
       h("span", {}, badge(one.state, BADGES[one.state]), h("small", {}, `from ${day(one.starts_at, zoneOf(one.feature))}`, one.expires_at && ` to ${lastDay(one.expires_at, zoneOf(one.feature))}`)),
       amountCell(one.used, unitOf(one.feature)), amountCell(one.left, unitOf(one.feature), "down") ?? "no limit", actions(one)]);
     return table([["grant", false], ["amount", false], ["state", false], ["used", "mixed"], ["left", "mixed"], ["", false]], rows, "No grants. A grant gives credits or an allowance apart from a plan.");

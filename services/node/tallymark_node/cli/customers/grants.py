@@ -70,10 +70,22 @@ _PAYMENT = stacked(
 @_OVERAGE
 @click.option("--paid", is_flag=True, default=None, help="The customer has bought the amount.")
 @click.option("--label", default="", metavar="TEXT", help="What the customer sees, such as Top-up.")
+@click.option(
+    "--priority",
+    type=int,
+    metavar="NUMBER",
+    help="0 to 100. Of grants that expire together, the lowest number is used first. [default: 50]",
+)
 @_PAYMENT
 @client_command
 async def grant(
-    options: Options, account: int | str, feature: str, amount: str, overage: str | None, **terms: Any
+    options: Options,
+    account: int | str,
+    feature: str,
+    amount: str,
+    overage: str | None,
+    priority: int | None,
+    **terms: Any,
 ) -> None:
     """Grant ACCOUNT an AMOUNT of FEATURE.
 
@@ -83,6 +95,7 @@ async def grant(
         measure = (await feature_measures(client)).get(feature)
         stored = parse_amount(amount, measure)
         terms = await Dates(options, client, account=account, feature=feature).instants(terms)
+        terms |= {} if priority is None else {"priority": priority}
         made = await client.grant(account, feature, stored, **terms, **limit_terms(overage, measure))
     shown = amount_text(stored, measure) if isinstance(measure, InUnit) else amount
     text = f"granted {shown} of {feature}" if made else "the account already has this grant"
@@ -96,6 +109,7 @@ async def grant(
 async def list_grants(options: Options, account: int | str, feature: str | None) -> None:
     """List the grants of ACCOUNT with their remaining amounts, for FEATURE or for all features."""
     from tallymark_documents.grants import grant_document
+    from tallymark_protocol.definitions.features import DEFAULT_PRIORITY
 
     async with connected(options) as client:
         measures = await feature_measures(client)
@@ -105,6 +119,7 @@ async def list_grants(options: Options, account: int | str, feature: str | None)
             for one in await client.grants(account, code)
         ]
     documents = ({"feature": code, **msgspec.to_builtins(one)} for code, _, one in found)
+    has_priorities = any(one.priority != DEFAULT_PRIORITY for _, one, _ in found)
     rows = (
         (
             code,
@@ -118,13 +133,26 @@ async def list_grants(options: Options, account: int | str, feature: str | None)
             "yes" if one.paid else "no",
             one.label,
             money_text(state.price, state.currency),
+            str(one.priority) if has_priorities else "",
         )
         for code, state, one in found
     )
     times = ("starts (UTC)", "expires (UTC)")
-    columns = ("feature", "grant", "amount", "every", "limit", "left", *times, "paid", "label", "price")
+    columns = (
+        "feature",
+        "grant",
+        "amount",
+        "every",
+        "limit",
+        "left",
+        *times,
+        "paid",
+        "label",
+        "price",
+        "priority",
+    )
     empty = "the account has no grants; create one with `tallymark grants create`"
-    report_table(options, documents, columns, rows, empty=empty, numbers={10}, optional={10})
+    report_table(options, documents, columns, rows, empty=empty, numbers={10, 11}, optional={10, 11})
 
 
 def _cell(

@@ -8,7 +8,12 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from tallymark_protocol import limits
-from tallymark_protocol.definitions.features import EVERY_DEFAULT, UNLIMITED, replaces_default
+from tallymark_protocol.definitions.features import (
+    DEFAULT_PRIORITY,
+    EVERY_DEFAULT,
+    UNLIMITED,
+    replaces_default,
+)
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.grants.windows import NOTHING, GrantWindows, Window
@@ -32,6 +37,7 @@ class Balance(NamedTuple):
     carried: int = 0  # the part of `amount` that is rollover
     granted: int = 0  # the nominal amount; less than `amount` if the grant was lowered below `used`
     rollover: Carried = ()  # `carried`, by the months that are left of it
+    priority: int = DEFAULT_PRIORITY
 
 
 # The bits of `FeatureBalance.draws_on`. Two events compete for the same amounts if they have a bit in common.
@@ -99,6 +105,7 @@ def grant_balances_of(grants: Iterable[Row], windows: GrantWindows, now_ns: int)
                 0 if plan is None else sum(one for _, one in plan.carried),
                 granted,
                 () if plan is None else plan.carried,
+                DEFAULT_PRIORITY + int(grant["priority"]),
             )
         )
     return found

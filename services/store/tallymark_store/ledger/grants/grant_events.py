@@ -15,7 +15,14 @@ import numpy.typing as npt
 from tallymark_core.library import core
 from tallymark_protocol.chunks.payload import parse_properties
 from tallymark_protocol.chunks.single_events import metric_numbers, property_numbers, property_set_at
-from tallymark_protocol.definitions.features import EVERY_ADDED, UNLIMITED, FeatureRecord, Terms, terms_of
+from tallymark_protocol.definitions.features import (
+    DEFAULT_PRIORITY,
+    EVERY_ADDED,
+    UNLIMITED,
+    FeatureRecord,
+    Terms,
+    terms_of,
+)
 from tallymark_protocol.periods.boundaries import Period, window_of
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.rules.plan_grants import EVERY_CODES
@@ -98,6 +105,7 @@ def _fill_grant_template(pattern: Any, record: FeatureRecord, terms: Terms | Non
         pattern["every"] = EVERY_CODES[terms.every]
     pattern["amount"] = UNLIMITED if terms.amount == UNLIMITED else 0
     pattern["overage_max"] = terms.overage_max or 0
+    pattern["priority"] = terms.priority - DEFAULT_PRIORITY
     pattern["starts_ns"] = starts_ns
     pattern["expires_ns"] = TIME_END_NS if terms.expires_ns is None else terms.expires_ns
     pattern["window_start"], pattern["window_end"] = window.start_ns, window.end_ns

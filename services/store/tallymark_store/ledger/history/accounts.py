@@ -64,7 +64,7 @@ def steady_grants(
     changed = {one.grant for one in changes if one.until_ns >= times.start_ns}
     rows = list(ledger.tables.chain(account, feature_index))
     for row in rows:
-        *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = grants[row].item()
+        *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _, _ = grants[row].item()
         is_wanted = starts_ns < times.end_ns and (offsets is None or offset in offsets)
         if every == EVERY_DEFAULT or every & EVERY_PLAN or not is_wanted:
             continue

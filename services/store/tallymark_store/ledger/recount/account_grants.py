@@ -138,11 +138,13 @@ class AccountGrants:
             former.setdefault(one.grant, []).append((one.until_ns, terms))
         backdated = self._ledger.notes.backdated_amounts(self.account, self.feature_index).values()
         for row in tables.chain(self.account, self.feature_index):
-            *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, _ = tables.grants[row].item()
+            *_, amount, starts_ns, expires_ns, _, _, offset, _, _, every, priority, _ = tables.grants[
+                row
+            ].item()
             if every != EVERY_DEFAULT and not every & EVERY_PLAN:
                 present = Terms(amount, int(tables.side_row(row)["overage_max"]), expires_ns)
                 history = [*former.get(offset, ()), (TIME_END_NS, present)]
-                grant = ReplayGrant(offset, every, starts_ns, history)
+                grant = ReplayGrant(offset, every, starts_ns, history, priority=priority)
                 for note in backdated if offset in former else ():
                     if note.grant == offset:
                         grant.set_amount(note.since_ns, note.until_ns, note.amount)
@@ -517,7 +519,8 @@ class AccountGrants:
     def _grant_digest_input(self, grant: ReplayGrant, time_ns: int) -> object:
         terms = grant.terms[: bisect_right(grant.terms, time_ns - 1, key=itemgetter(0)) + 1]
         window = self._window_period_at(grant, time_ns - 1)
-        return window, [(min(until_ns, time_ns), *one) for until_ns, one in terms]
+        found = window, [(min(until_ns, time_ns), *one) for until_ns, one in terms]
+        return (*found, grant.priority) if grant.priority else found  # released digests must stay valid
 
     def _plan_digest_input(self, plan: PlanGrant, time_ns: int) -> object:
         # A later change can alter the whole window in which it takes effect.

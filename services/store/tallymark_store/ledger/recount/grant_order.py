@@ -39,7 +39,8 @@ class GrantOrder:
         """Return the rank of a grant in its window."""
         is_ordered = grant.plan is not None and counter.start_ns >= self._terms_ns
         seniority = self.seniorities[grant.offset] if is_ordered else grant.starts_ns
-        return Rank(min(counter.end_ns, grant.terms_at(time_ns).expires_ns), seniority, grant.offset)
+        end_ns = min(counter.end_ns, grant.terms_at(time_ns).expires_ns)
+        return Rank(end_ns, grant.priority, seniority, grant.offset)
 
     def tranches(self, plan: PlanGrant, window: Period, carried: Carried, time_ns: int) -> list[Tranche]:
         """Return the tranches of a plan grant's window."""
@@ -86,7 +87,7 @@ def supply_tranches(ledger: LedgerState, first: int, time_ns: int) -> None:
     plans = ledger.plan_grants(account, feature_index)
     order = GrantOrder(ledger, account, feature_index, list(plans.values()))
     for row in tables.chain(account, feature_index):
-        *_, starts_ns, expires_ns, window_start_ns, window_end_ns, key, _, _, every, _ = tables.grants[
+        *_, starts_ns, expires_ns, window_start_ns, window_end_ns, key, _, _, every, _, _ = tables.grants[
             row
         ].item()
         if every & EVERY_PLAN and starts_ns <= time_ns < expires_ns and not tables.tranches.has(row):

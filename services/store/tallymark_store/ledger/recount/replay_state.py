@@ -48,6 +48,7 @@ class ReplayGrant(msgspec.Struct):
     rule: int = 0  # for the default allowance, the `DefaultAllowance.rule` that its counters follow
     plan: PlanGrant | None = None
     latest_end_ns: int = 0  # the latest end among `counters`
+    priority: int = 0  # as in the core's `tm_grant`
 
     @property
     def is_trial(self) -> bool:

@@ -3,8 +3,8 @@
 1. The amount of a grant's window is split into **tranches** that expire at different times. Most grants have
    one tranche, which expires with the window. Units that a plan would roll over expire later (`tranches_of`).
 2. A grant's usage so far has used up its earliest tranches (`_unused_tranches`).
-3. Usage draws on the remaining tranches of all grants by their expiry, and then by the grants' `Rank`
-   (`split_cost`).
+3. Usage draws on the remaining tranches of all grants by their expiry, then by the grants' priority, and
+   then by their `Rank` (`split_cost`).
 
 The core draws the events of the running interval in the same order (`drawing.c`), from the tranches that are
 computed here.
@@ -35,9 +35,13 @@ class Tranche(NamedTuple):
 
 
 class Rank(NamedTuple):
-    """Breaks ties between grants whose tranches expire together. The lowest rank is drawn on first."""
+    """Breaks ties between tranches of equal expiry and priority. The lowest rank is drawn on first.
+
+    Credits have one tranche, which expires at `end_ns`, so their ranks alone give their order.
+    """
 
     end_ns: int  # the end of the window, or the grant's expiry if that is earlier
+    priority: int  # as in the core's `tm_grant`
     seniority: int  # the grant's start; 0 for the default allowance; for a plan grant, see `plan_seniorities`
     offset: int  # the offset of the event that created the grant
 
@@ -110,12 +114,12 @@ def plan_seniorities(plans: Iterable[PlanGrant]) -> dict[int, int]:
 def split_cost(cost: int, candidates: Sequence[DrawCandidate]) -> list[int]:
     """Return how much of a cost each candidate covers."""
     tranches = [
-        (tranche.expires_ns, candidate.rank, position, tranche.amount)
+        (tranche.expires_ns, candidate.rank.priority, candidate.rank, position, tranche.amount)
         for position, candidate in enumerate(candidates)
         for tranche in _unused_tranches(candidate)
     ]
     portions = [0] * len(candidates)
-    for _, _, position, amount in sorted(tranches):
+    for _, _, _, position, amount in sorted(tranches):
         portion = cost if amount == UNLIMITED else min(cost, amount)
         portions[position] += portion
         cost -= portion

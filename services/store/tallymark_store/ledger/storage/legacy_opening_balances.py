@@ -10,7 +10,14 @@ from collections.abc import Collection
 
 import numpy as np
 
-from tallymark_store.ledger.storage.tables import HARD_OVERAGE, MONTH, WHOLE_GRANT, Rows, Tables
+from tallymark_store.ledger.storage.tables import (
+    HARD_OVERAGE,
+    MONTH,
+    SAVED_WHOLE_GRANT,
+    WHOLE_GRANT,
+    Rows,
+    Tables,
+)
 
 
 class OpeningBalances:
@@ -24,9 +31,14 @@ class OpeningBalances:
     def __init__(self, grants: Rows | None = None, months: Rows | None = None) -> None:
         self.grants = np.zeros(0, WHOLE_GRANT) if grants is None else grants
         self.months = np.zeros(0, MONTH) if months is None else months
-        if (self.grants.dtype, self.months.dtype) != (WHOLE_GRANT, MONTH):
-            raise ValueError("the opening balances have other fields")
         self._accounts = self.grants["account"].copy(), self.months["account"].copy()
+
+    @classmethod
+    def saved_as(cls, grants: Rows, months: Rows) -> OpeningBalances:
+        """Return the opening balances that a checkpoint has. Raises ValueError."""
+        if (grants.dtype, months.dtype) != (SAVED_WHOLE_GRANT, MONTH):
+            raise ValueError("the opening balances have other fields")
+        return cls(grants.view(WHOLE_GRANT), months)
 
     def of(self, account: int, feature_index: int) -> tuple[Rows, Rows]:
         """Return an account's grants and months of a feature."""

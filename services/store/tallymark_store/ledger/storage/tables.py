@@ -42,9 +42,15 @@ GRANT: Final = np.dtype(
         ("account", "<u8"),
         *_dtype_fields("<u8", "id used beyond", 2),
         *_dtype_fields("<i8", "amount starts_ns expires_ns window_start window_end offset"),
-        *_dtype_fields("<u4", "feature next every terms"),
+        *_dtype_fields("<u4", "feature next"),
+        ("every", "<u2"),
+        ("priority", "<i2"),
+        ("terms", "<u4"),
     ]
 )
+# The same bytes in a checkpoint, where the priority is the upper half of `every`, so that stores of rules
+# version 14 read the snapshots of a log without priorities.
+SAVED_GRANT: Final = np.dtype([*GRANT.descr[:-3], *_dtype_fields("<u4", "every terms")])
 SIDE_ROW: Final = np.dtype(
     [
         *_dtype_fields("<i8", "overage_max past_ns past_amount"),
@@ -57,6 +63,7 @@ SIDE_ROW: Final = np.dtype(
     ]
 )
 WHOLE_GRANT: Final = np.dtype([*GRANT.descr, *SIDE_ROW.descr])
+SAVED_WHOLE_GRANT: Final = np.dtype([*SAVED_GRANT.descr, *SIDE_ROW.descr])
 # A side row in a checkpoint, which omits the side rows that are all zeros.
 SAVED_SIDE_ROW: Final = np.dtype([("row", "<i8"), *SIDE_ROW.descr])
 # `SAVED_SIDE_ROW` without the fields for recounts, as releases before rules version 12 saved it.
@@ -474,9 +481,9 @@ class Tables:
     # ------------------------------------------------------------ checkpoints
 
     def folded_grants(self, folded_offset: int) -> Rows:
-        """Return a copy of the grants as of the folded offset."""
+        """Return a copy of the grants as of the folded offset, as SAVED_GRANT."""
         copy = self.grants.copy()
-        return copy[: core.roll_back_grant_copy(self.native, folded_offset, copy)]
+        return copy[: core.roll_back_grant_copy(self.native, folded_offset, copy)].view(SAVED_GRANT)
 
     def folded_side_rows(self, folded_offset: int) -> Rows:
         """Return the nonzero side rows as of the folded offset, as SAVED_SIDE_ROW."""
@@ -529,7 +536,7 @@ class Tables:
         if side_rows.dtype == LEGACY_SIDE_ROW:
             side_rows = convert_dtype(side_rows, SAVED_SIDE_ROW)
         if [rows.dtype for rows in (grants, side_rows, months, usages, pending_events)] != [
-            GRANT,
+            SAVED_GRANT,
             SAVED_SIDE_ROW,
             MONTH,
             USAGE,
@@ -544,7 +551,7 @@ class Tables:
             raise ValueError("a row refers to missing usage")
         if ((side_rows["row"] < 0) | (side_rows["row"] >= len(grants))).any():
             raise ValueError("a side row belongs to no grant")
-        self._grants.fill(grants)
+        self._grants.fill(grants.view(GRANT))
         self._grow_side_rows()
         self._months.fill(months)
         self._usages.fill(usages)

@@ -134,7 +134,7 @@ def _refund_untracked(
         if grants[row]["window_start"] <= min(voided.time_ns, voided.stored_ns)
         and voided.stored_ns < ends_ns(row)
     ]
-    known.sort(key=lambda row: (ends_ns(row), grants[row]["starts_ns"], grants[row]["offset"]))
+    known.sort(key=lambda row: (ends_ns(row), *grants[row][["priority", "starts_ns", "offset"]].item()))
     running = [row for row in known if append_ns < ends_ns(row)]
     for field, some in (("beyond", known if has_v7_rules else running), ("used", running[::-1])):
         for row in some:
@@ -249,6 +249,7 @@ class _RefundWindows:
             grant = grants[row]
             return (
                 min(found[row].period.end_ns, int(grant["expires_ns"])),
+                grant["priority"],
                 grant["starts_ns"],
                 grant["offset"],
             )
