@@ -226,6 +226,17 @@ def test_an_allowance_and_two_kinds_of_credits(shop, acme):
     assert acme.left() == 580
 
 
+def test_a_top_up_of_an_earlier_month(shop, acme):
+    shop.create(Allowance(20))
+    acme.grant(40)
+    acme.ingest(50)
+    shop.go_to("04-02")
+    acme.ingest(5)
+    found = acme.entitlement()
+    assert (found.period_used, found.period_amount, found.total_used, found.amount) == (5, 20 + 10, 35, 60)
+    assert found.period_amount == 30
+
+
 def test_an_event_arrives_after_its_month(shop, acme):
     shop.create(Allowance(100))
     acme.ingest(90)

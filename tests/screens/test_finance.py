@@ -123,7 +123,7 @@ async def test_a_balance_explains_itself_to_finance_and_to_the_customer(world):
     await page.text_with("2040: done")
     assert ",43.4999985,outstanding" in await page.run("saved[0].text()")
 
-    has(await page.go(f"{base}#/accounts/acme"), "$11.08 of $55.00 used", "$4.58 used this billing month")
+    has(await page.go(f"{base}#/accounts/acme"), "$4.58 of $48.50 used")
     text = await page.click("Balance and history")
     has(text, "$43.91 left", "resets 2040-03-01 $5.00 $0.41", "Top-up paid never expires $50.00 $43.49")
     has(
@@ -137,8 +137,7 @@ async def test_a_balance_explains_itself_to_finance_and_to_the_customer(world):
     has(await page.click("←"), "$0.00", "Used: Top-up paid", "-$6.50", "Closing balance 2040-01-31 $43.49")
 
     await page.load(f"{base}customer#token={await client.keys.token('acme')}")
-    has(await shown(page, "$11.08 of $55.00 used $43.91 left"), "$0.41 of $5.00", "Top-up $43.49 of $50.00")
-    await shown(page, "$4.58 used this billing month, and the rest earlier")
+    has(await shown(page, "$4.58 of $48.50 used $43.91 left"), "$0.41 of $5.00", "Top-up $43.49 of $50.00")
     await page.run(f"{USAGE}.shadowRoot.querySelector('.history summary').click()")
     has(await shown(page, "Balance now $43.91"), "Opening balance $43.49", "+$5.00", "Used -$4.58")
     await press(page, "Earlier month")

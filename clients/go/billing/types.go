@@ -471,6 +471,12 @@ type Entitlement struct {
 	Estimate *Estimate
 	// Unpaid excess over a hard limit, which the next one-time grants pay.
 	Debt string
+	// All usage of the billing month, or of the window of a daily or yearly allowance.
+	PeriodUsed string `json:"period_used"`
+	// The part of Overage that arose in that period.
+	PeriodOverage string `json:"period_overage"`
+	// What grants have covered in it, plus Left and Held; empty: unlimited.
+	PeriodAmount string `json:"period_amount"`
 }
 
 // Estimate: What happens if an account goes on at its recent pace. Amounts are text in units.

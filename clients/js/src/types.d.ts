@@ -396,6 +396,12 @@ export interface Entitlement {
   estimate: Estimate | null;
   /** Unpaid excess over a hard limit, which the next one-time grants pay. */
   debt: Exact;
+  /** All usage of the billing month, or of the window of a daily or yearly allowance. */
+  periodUsed: Exact;
+  /** The part of `overage` that arose in that period. */
+  periodOverage: Exact;
+  /** What grants have covered in it, plus `left` and `held`; null: unlimited. */
+  periodAmount: Exact | null;
 }
 
 /** What happens if an account goes on at its recent pace. */

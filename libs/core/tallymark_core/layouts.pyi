@@ -1070,6 +1070,8 @@ class AccountRow:
     LEFT: int
     USED: int
     OVERAGE: int
+    PERIOD_USED: int
+    PERIOD_AMOUNT: int
     ALLOWS_TAKE: int
     RECURRING_AMOUNT: int
     RECURRING_USED: int

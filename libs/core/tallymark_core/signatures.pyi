@@ -943,6 +943,18 @@ class Signatures:
     def digest_set_entries_of(
         self, fold: Pointer, uids: Pointer, accounts: Pointer, count: int, /
     ) -> int: ...
+    def read_period_usage(
+        self,
+        ledger: Pointer,
+        account: int,
+        feature: int,
+        now: int,
+        every: int,
+        start: int,
+        end: int,
+        sums: Pointer,
+        /,
+    ) -> bool: ...
     def list_accounts(
         self, ledger: Pointer, feature: int, row: Pointer, end: int, accounts: Pointer, capacity: int, /
     ) -> int: ...

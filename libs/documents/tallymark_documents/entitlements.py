@@ -56,6 +56,9 @@ class EntitlementDocument(msgspec.Struct, frozen=True, kw_only=True):
     total_used: Units  # `used` plus `overage`. Unlike a bill, it has earlier months' use of active grants.
     estimate: EstimateDocument | None  # Null while there is too little recent usage to go by.
     debt: Units  # Unpaid excess over a hard limit, which the next one-time grants pay.
+    period_used: Units  # All usage of the billing month, or of the window of a daily or yearly allowance.
+    period_overage: Units  # The part of `overage` that arose in that period.
+    period_amount: Units | None  # What grants have covered in it, plus `left` and `held`; null: unlimited.
 
 
 def entitlement_document(

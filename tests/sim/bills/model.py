@@ -240,6 +240,13 @@ class Facts:
         """Return what an account has left."""
         return sum(self.replay(now).left(account, now).values())
 
+    def used(self, account: str, now: dt.datetime) -> int:
+        """Return what an account has used in its running billing month."""
+        since = self.month(account, now)[0]
+        return sum(
+            self.cost(one) for one in self.drawing() if one.account == account and since <= one.time <= now
+        )
+
     def cost(self, event: Usage) -> int:
         """Return an event's cost: at the rates of its time, or at lower rates that were dated back."""
         own = next((rates for since, rates in reversed(self.rates) if since <= event.time), self.rates[0][1])

@@ -368,6 +368,10 @@ class BillSimulation(RoundSimulation):
                     raise SimulationError(f"BILL-6: {account} owes {found.debt}, not {owed}")
                 if (left := found.left) != (expected := history.facts.left(account, self._now + MINUTE)):
                     raise SimulationError(f"BILL-6: {account} has {left} left, not {expected}")
+                used = history.facts.used(account, self._now + MINUTE)
+                # The period of a subscriber needn't be its billing month.
+                if account not in history.subscribers and found.period_used != used:
+                    raise SimulationError(f"BILL-6: {account} has used {found.period_used}, not {used}")
 
     async def _check_trials(self) -> None:
         for history in self._histories:

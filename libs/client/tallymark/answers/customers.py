@@ -23,10 +23,12 @@ class Customer(HasAmounts, frozen=True, kw_only=True):
     account_id: int
     plan: str | None  # the code of the account's base plan, or of the default plan
     plan_name: str  # that plan's name for display, if it has one
-    share: float | None  # the fraction used: `total_used` / `amount`; None if `amount` is unlimited or 0
+    share: float | None  # `total_used` / `amount`, with earlier months; None if `amount` is unlimited or 0
     refusals: int  # the number of refused takes and reservations in the last 30 days
     last_refused_at: dt.datetime | None  # the last of these refusals
     entitlement: Entitlement  # with `total_used`, `amount`, `overage` and `estimate`
+    # The fraction used in this period: `period_used` / `period_amount`; None if that is unlimited or 0.
+    period_share: float | None = None
 
 
 class Customers(HasAmounts, frozen=True, kw_only=True):
@@ -71,4 +73,5 @@ def _customer_of(row: CustomerRow) -> Customer:
         refusals=row.refusals,
         last_refused_at=from_ns(row.refused_ns) if row.refusals else None,
         entitlement=entitlement,
+        period_share=used_fraction(entitlement.period_used, entitlement.period_amount),
     )

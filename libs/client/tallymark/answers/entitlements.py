@@ -79,6 +79,12 @@ class Entitlement(HasAmounts, frozen=True, kw_only=True):
     debt: ScaledInt = (
         0  # with `carry_debt`: unpaid excess over a hard limit, which the next one-time grants pay
     )
+    # All usage of the running period, with overage: the billing month, or the window of a daily or yearly
+    # allowance. Show this as "used".
+    period_used: ScaledInt = 0
+    period_overage: ScaledInt = 0  # the part of `overage` that arose in that period
+    # What grants have covered in that period, plus what is left and held; None if unlimited.
+    period_amount: ScaledInt | None = 0
 
     @property
     def total_used(self) -> int:
@@ -198,6 +204,9 @@ def entitlement_of(found: EntitlementResult) -> Entitlement:
         is_switch=found.is_switch,
         estimate=None if found.estimate is None else _estimate_of(found.estimate),
         debt=found.debt,
+        period_used=sums.period_used,
+        period_overage=sums.period_overage,
+        period_amount=sums.period_amount,
     )
     return with_decimals(result, found.decimals)
 

@@ -313,10 +313,11 @@ class AsyncLimitCalls(AsyncQueryCalls, AsyncReservationCalls):
         Args:
             feature: the feature's code.
             order: "account", "plan", "share", "used", "amount", "left", "overage", "refusals" or "runs_out".
-                "share" sorts by the fraction used. With a "-" before the order, the largest comes first.
+                "share", "used" and "amount" sort by the figures of the running period. With a "-" before the
+                order, the largest comes first.
             search: words that the account's name contains, ignoring case and accents.
             plan: the code of a base plan.
-            min_share: the least fraction of its amount that the account has used, such as 0.8.
+            min_share: the least fraction that the account has used in the running period, such as 0.8.
             has_overage: whether the account has overage in its current windows.
             was_refused: whether a take or a reservation was refused in the last 30 days.
             runs_out_before: the account has run out, or is on course to run out before this instant.

@@ -16,7 +16,7 @@ class CustomerFilter(Message, frozen=True):
 
     search: Text = ""  # words that the account's name has
     plan: Text = ""  # the code of a base plan
-    min_share: float | None = None  # the least fraction of its amount that an account has used; 1 is all
+    min_share: float | None = None  # the least fraction that an account has used in its period; 1 is all
     has_overage: bool | None = None
     was_refused: bool | None = None
     runs_out_before_ns: int | None = None  # accounts that have run out already meet this, too

@@ -76,6 +76,8 @@ class EntitlementResult(Message, frozen=True):
     # `DebtStep`). None: the feature has never carried debt.
     debt_moves: dict[str, tuple[int, int]] | None = None
     decimals: int | None = None  # of the feature's amounts; None: unknown
+    # The running period's usage, and the part of it that is overage. None: the store runs an older release.
+    period: tuple[int, int] | None = None
 
 
 class _FeatureChange(Call, frozen=True):

@@ -21,6 +21,9 @@ class BalanceSums(NamedTuple):
     overage_max: int | None  # 0: the limit is hard
     carried: int
     resets_ns: int  # TIME_END_NS: no grant resets
+    period_used: int  # including the next field
+    period_overage: int
+    period_amount: int | None  # what the running period has covered, plus what is unused
 
 
 def sums_of(found: EntitlementResult) -> BalanceSums:
@@ -44,6 +47,7 @@ def sums_of(found: EntitlementResult) -> BalanceSums:
     left = None if is_unlimited else max(unused - found.held, 0)
     has_left = is_unlimited or not has_overage_max or unused + max(overage_max - overage, 0) > found.held
     is_capped = "usage" in found.full_caps or ("overage" in found.full_caps and left == 0)
+    period_used, period_overage = found.period or (used + overage, overage)
     return BalanceSums(
         bool(in_force) and has_left and not is_capped,
         None if is_unlimited else amount,
@@ -53,6 +57,9 @@ def sums_of(found: EntitlementResult) -> BalanceSums:
         overage_max if has_overage_max else None,
         carried,
         resets_ns,
+        period_used,
+        period_overage,
+        None if is_unlimited else amount and period_used - period_overage + unused,
     )
 
 

@@ -106,14 +106,14 @@ function rechargeOf(words, { rule, open }, unit) {
 }
 
 /** Returns the row of a feature that usage draws on. */
-function allowanceOf(words, { entitlement, caps, sources, recharge, month_used: inMonth, time_zone: zone }) {
-  const { feature, unit, allowed, amount, total_used: total, used, left, held, overage, limit, max_overage: most, rolled_over: rolled, resets_at: reset } = entitlement;
+function allowanceOf(words, { entitlement, caps, sources, recharge, time_zone: zone }) {
+  const { feature, unit, allowed, amount, period_amount: whole, period_used: total, period_overage: overage, left, held, limit, max_overage: most, rolled_over: rolled, resets_at: reset } = entitlement;
   const some = (key, value, rounding) => Number(value) > 0 && words.say(key, { amount: words.amount(value, unit, rounding) });
   const isLimited = Number(amount) > 0;
   const isMissing = amount !== null && !isLimited && !allowed;
   const isOver = Number(overage) > 0 && left !== null && !Number(left); // an upgrade doesn't repay overage
-  const figure = isLimited
-    ? words.say("usedOf", { used: words.bare(total, unit), amount: words.amount(amount, unit) })
+  const figure = Number(whole) > 0
+    ? words.say("usedOf", { used: words.bare(total, unit), amount: words.amount(whole, unit) })
     : words.say("used", { used: words.amount(total, unit) });
   const rest = amount === null ? words.say("unlimited") : isMissing ? words.say("notIncluded") : isLimited && words.say("left", { amount: words.bare(left, unit, DOWN) });
   return h("div", { class: "row allowance" },
@@ -123,8 +123,7 @@ function allowanceOf(words, { entitlement, caps, sources, recharge, month_used: 
     h("div", {},
       h("p", { class: "split" }, h("strong", { title: words.tooltip(total, unit) }, figure),
         isOver ? badge(some("over", overage), "warn") : h("span", { class: "soft", title: words.tooltip(left, unit) }, rest)),
-      isLimited && meter({ used, over: overage, held, left, isOpen: allowed }),
-      facts(Number(inMonth ?? total) < Number(total) && words.say("usedInMonth", { amount: words.amount(inMonth, unit) })),
+      isLimited && meter({ used: total - overage, over: overage, held, left, isOpen: allowed }),
       facts(!isOver && some("overEarlier", overage), some("rolledOver", rolled, DOWN), some("reserved", held), amount !== null && limit === "soft" && (most === null ? words.say("overageAllowed") : some("overageUpTo", most))),
       facts(some("debt", entitlement.debt, UP)),
       estimateOf(words, entitlement, zone),

@@ -19,7 +19,7 @@ const PROPERTIES = Object.keys(SETTINGS);
 const sheet = new CSSStyleSheet(); // unlike a style element, it needs no exception in a Content-Security-Policy
 sheet.replaceSync(STYLE);
 
-const usageIn = (view) => view && String([view.features.map(({ entitlement }) => entitlement.total_used), view.month.metrics.map(({ total }) => total)]);
+const usageIn = (view) => view && String([view.features.map(({ entitlement }) => entitlement.period_used), view.month.metrics.map(({ total }) => total)]);
 const backoffMs = (failures) => Math.min(RETRY_MS * 2 ** (failures - 1), RETRY_MS_MAX);
 
 class TallymarkUsage extends HTMLElement {

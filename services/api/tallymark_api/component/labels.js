@@ -34,7 +34,6 @@ export const LABELS = {
   lessThan: "<{amount}",
   used: "{used} used",
   usedOf: "{used} of {amount} used",
-  usedInMonth: "{amount} used this billing month, and the rest earlier",
   countOf: "{used} of {amount}",
   upTo: "Up to {amount}",
   left: "{amount} left",

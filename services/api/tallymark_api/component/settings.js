@@ -4,6 +4,7 @@ import { LABELS } from "./labels.js";
 
 const TOKEN = /^tmc_[\x21-\x7e]+$/;
 const SCHEMES = new Set(["https:", "http:", "mailto:"]);
+const UNUSED_LABELS = ["usedInMonth"]; // that pages written for an earlier release may replace
 const NAME_LABEL = /^(plan|feature|metric|cap|unit|property)\../;
 const [REFRESH_SECONDS_MIN, REFRESH_SECONDS_MAX] = [5, 86_400];
 
@@ -26,7 +27,7 @@ function entriesOf(given, faultOf) {
 }
 
 function labelFault(key, label) {
-  if (!Object.hasOwn(LABELS, key) && !NAME_LABEL.test(key)) return `there is no label "${key}"`;
+  if (!Object.hasOwn(LABELS, key) && !UNUSED_LABELS.includes(key) && !NAME_LABEL.test(key)) return `there is no label "${key}"`;
   const isText = typeof label === "string" || (typeof label.other === "string" && Object.values(label).every((text) => typeof text === "string"));
   return !isText && `the label "${key}" must be a text, or an object of plural forms with "other"`;
 }

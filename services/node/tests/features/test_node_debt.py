@@ -59,6 +59,22 @@ async def test_the_next_top_up_pays_what_a_job_cost_beyond_the_balance(shop):
     assert (found.amount, found.total_used, found.overage, found.left, found.debt) == (20, 13, 0, 7, 0)
 
 
+async def test_usage_that_a_future_grant_will_pay_is_debt_and_overage_until_then(site):  # noqa: F811
+    async def figures():
+        found, grants = await client.entitlement("acme", "api"), await client.grants("acme", "api")
+        listed = (await client.customers("api", has_overage=True)).total
+        return found.total_used, found.overage, found.debt, found.left, grants[1].used, listed
+
+    client = site.client
+    await carry(site, True)
+    await client.grant("acme", "api", 10)
+    await client.grant("acme", "api", 10, starts_at=at(5, 8))
+    await site.use(13)
+    assert await figures() == (13, 3, 3, 0, 0, 1)
+    await site.go_to(5, 9)
+    assert await figures() == (13, 0, 0, 7, 3, 0)
+
+
 async def test_a_payment_is_on_the_bill_of_its_own_time_and_a_void_returns_its_credits(shop):
     client = shop.client
     await shop.go_to(6, 2)

@@ -98,9 +98,9 @@ def unlimited_last(amount):
 KEYS = {
     "account": lambda row: row.account,
     "plan": lambda row: (row.plan_name or row.plan).casefold(),
-    "share": lambda row: row.share or 0,
-    "used": lambda row: row.entitlement.total_used,
-    "amount": lambda row: unlimited_last(row.entitlement.amount),
+    "share": lambda row: row.period_share or 0,
+    "used": lambda row: row.entitlement.period_used,
+    "amount": lambda row: unlimited_last(row.entitlement.period_amount),
     "left": lambda row: unlimited_last(row.entitlement.left),
     "overage": lambda row: row.entitlement.overage,
     "refusals": lambda row: row.refusals,
@@ -141,13 +141,13 @@ async def check_filters(client, now):
     for choice, meets in (
         ({"search": "7 MÜ"}, lambda row: "7" in row.account),
         *(({"plan": code}, lambda row, code=code: row.plan == code) for code in BASE),
-        ({"min_share": 0.5}, lambda row: (row.share or 0) >= 0.5),
+        ({"min_share": 0.5}, lambda row: (row.period_share or 0) >= 0.5),
         ({"has_overage": True}, lambda row: row.entitlement.overage),
         ({"has_overage": False}, lambda row: not row.entitlement.overage),
         ({"was_refused": True}, lambda row: row.refusals),
         ({"allowed": False}, lambda row: not row.entitlement.allowed),
         ({"runs_out_before": soon}, lambda row: (runs_out(row) or math.inf) < soon.timestamp()),
-        ({"plan": "free", "min_share": 1}, lambda row: row.plan == "free" and (row.share or 0) >= 1),
+        ({"plan": "free", "min_share": 1}, lambda row: row.plan == "free" and (row.period_share or 0) >= 1),
     ):
         found = await all_pages(client, 1_000, order="account", **choice)
         assert [row.account for row in found] == [row.account for row in everybody if meets(row)], choice

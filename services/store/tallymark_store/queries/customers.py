@@ -39,6 +39,8 @@ _FIGURES: Final = [  # the columns that `fill_from_entitlement` fills from an en
     AccountRow.USED,
     AccountRow.OVERAGE,
     AccountRow.ALLOWS_TAKE,
+    AccountRow.PERIOD_USED,
+    AccountRow.PERIOD_AMOUNT,
     AccountRow.RUNS_OUT_NS,
     AccountRow.HAS_RUN_OUT,
 ]
@@ -123,7 +125,7 @@ class CustomerSelection:
         """
         where, order, ledger = self._where, self._order, self._partition.judged.ledger
         known = rows[:, AccountRow.KNOWN]
-        is_active = (rows[:, AccountRow.USED] > 0) | (rows[:, AccountRow.HAS_PACE] != 0)
+        is_active = (rows[:, [AccountRow.USED, AccountRow.PERIOD_USED, AccountRow.HAS_PACE]] != 0).any(axis=1)
         needs_balance = order == "left" or where.is_allowed is not None
         needs_all = np.full(len(rows), needs_balance or order == "amount")
         if order == "share" or where.min_share is not None or self.needs_pace:
@@ -142,6 +144,8 @@ class CustomerSelection:
             )
             is_adjusted = np.fromiter(map(bool, held), np.bool_, len(rows))
         lacks = is_adjusted | (known < np.where(needs_all, _KNOWN_ALL, _KNOWN_USAGE))
+        if order in {"share", "used", "amount"} or where.min_share is not None:
+            lacks |= rows[:, AccountRow.PERIOD_USED] < 0
         is_idle = (
             (known == _KNOWN_USAGE) & ~(is_adjusted | is_active) & (rows[:, AccountRow.HAS_OWN_GRANTS] == 0)
         )
@@ -177,11 +181,12 @@ class CustomerSelection:
         """Write the figures of an account's entitlement into its row."""
         sums, runs_out_ns = sums_of(found), 0 if found.estimate is None else found.estimate.runs_out_ns
         amounts = sums.amount, sums.left, sums.used + sums.overage, sums.overage, sums.is_allowed
+        in_period = sums.period_used, sums.period_amount
         has_run_out = found.estimate is not None and found.estimate.has_run_out
-        figures = [UNLIMITED if one is None else min(one, limits.VALUE_MAX) for one in amounts]
+        figures = [UNLIMITED if one is None else min(one, limits.VALUE_MAX) for one in (*amounts, *in_period)]
         figures += runs_out_ns, has_run_out
         rows[row.at, _FIGURES] = figures
-        if row.terms is not None and not (sums.used or sums.overage or found.held):
+        if row.terms is not None and not (sums.used or sums.overage or sums.period_used or found.held):
             self._idle_figures[row.terms] = figures
 
     def add(self, rows: Ints, now_ns: int) -> None:
@@ -257,9 +262,10 @@ class CustomerSelection:
             case "share":
                 keys = _used_fractions(rows)
             case "used":
-                keys = rows[:, AccountRow.USED]
+                keys = rows[:, AccountRow.PERIOD_USED]
             case "amount":
-                keys = np.where(rows[:, AccountRow.AMOUNT] == UNLIMITED, np.inf, rows[:, AccountRow.AMOUNT])
+                amounts = rows[:, AccountRow.PERIOD_AMOUNT]
+                keys = np.where(amounts == UNLIMITED, np.inf, amounts)
             case "left":
                 keys = np.where(rows[:, AccountRow.LEFT] == UNLIMITED, np.inf, rows[:, AccountRow.LEFT])
                 seconds = -rows[:, AccountRow.OVERAGE].astype(np.float64)
@@ -305,9 +311,9 @@ def accounts_of(rows: Ints) -> Accounts:
 
 
 def _used_fractions(rows: Ints) -> Keys:
-    """Return each row's usage as a fraction of its amount; 0 if the amount is 0 or unlimited."""
-    amounts = rows[:, AccountRow.AMOUNT]
-    found: Keys = np.divide(rows[:, AccountRow.USED], amounts, out=np.zeros(len(rows)), where=amounts > 0)
+    """Return each row's fraction used in its period; 0 if the amount is 0 or unlimited."""
+    used, amounts = rows[:, AccountRow.PERIOD_USED], rows[:, AccountRow.PERIOD_AMOUNT]
+    found: Keys = np.divide(used, amounts, out=np.zeros(len(rows)), where=amounts > 0)
     return found
 
 

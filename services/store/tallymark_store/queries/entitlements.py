@@ -8,7 +8,8 @@ from tallymark_protocol.messages import EntitlementResult, GrantBalance
 from tallymark_protocol.model import Allowance
 from tallymark_store.ledger.grants.balances import Balance, balances_in_force
 from tallymark_store.ledger.reads.cap_states import full_caps
-from tallymark_store.ledger.reads.debts import open_debt
+from tallymark_store.ledger.reads.debts import open_debt, without_advance_payments
+from tallymark_store.ledger.reads.period_usage import period_usage
 from tallymark_store.ledger.storage.marks import UNMARKED
 from tallymark_store.ledger.updates.grant_changes import changes_to_forward
 from tallymark_store.partition.partition import Partition
@@ -27,6 +28,7 @@ def entitlement_result(
     reserved = ledger.reservations.total(account, feature_index, now_ns)
     spanning = ledger.spanning_reservations.of(account, feature_index, now_ns).covered if reserved else 0
     balances = ledger.grant_balances(account, feature_index, now_ns)
+    balances = without_advance_payments(ledger, account, feature_index, balances, now_ns)
     in_force = balances_in_force(balances, now_ns)
     moved = changes_to_forward(ledger, account, feature_index)
     marks, payments = ledger.marks.of(account), ledger.payments.of(account)
@@ -69,6 +71,7 @@ def entitlement_result(
         debt_moves={one.name: (one.revision, one.amount) for one in debt_moves}
         if ledger.may_have_debt(feature_index)
         else None,
+        period=period_usage(ledger, account, feature_index, in_force, now_ns),
     )
 
 

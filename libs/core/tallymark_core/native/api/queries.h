@@ -161,6 +161,8 @@ typedef struct {
     int64_t left;
     int64_t used; /* including overage */
     int64_t overage;
+    int64_t period_used;      /* as in an entitlement; -1: only Python knows it and the next field */
+    int64_t period_amount;    /* valid if `amount` is */
     int64_t allows_take;      /* whether the grants and soft limits may allow a take */
     int64_t recurring_amount; /* this and the next two fields cover only recurring grants */
     int64_t recurring_used;
@@ -180,6 +182,11 @@ typedef struct {
     int64_t capped_ns;
 } tm_account_row;
 
+/* Write the usage and the overage of an account's running period to `sums` (`reads/period_usage.py`).
+ * `every`, `start` and `end` describe the window of its longest allowance; an `every` of 0: it has none.
+ * Return false if the ledger's rows don't tell. */
+TM_QUICK bool tm_read_period_usage(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now,
+    int64_t every, int64_t start, int64_t end, int64_t *sums);
 /* List the accounts whose chain for a feature starts in the grant rows [*row, end), and return their number.
  * `*row` is advanced to the row at which to resume. */
 TM_QUICK int64_t tm_list_accounts(const tm_ledger *ledger, int64_t feature, int64_t *row, int64_t end,

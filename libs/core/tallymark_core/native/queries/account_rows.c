@@ -5,6 +5,7 @@
  * figures are still valid. */
 #include "api/queries.h"
 #include "ledger/grants.h"
+#include "ledger/usage_index.h"
 #include "metrics/billings.h"
 #include "queries/pace.h"
 
@@ -17,7 +18,38 @@ typedef struct {
     int64_t count;
     tm_estimate_request asked;
     bool has_long_window; /* whether a grant recurs monthly or yearly */
+    int64_t period_every; /* the reset schedule of the longest allowance, whose window is the next field */
+    tm_interval period;
+    int64_t ended_every;  /* the same for the allowances whose rows are out of date */
+    wide allowances_used; /* with overage, in their running windows */
+    wide allowances_overage;
 } balance_list;
+
+bool tm_read_period_usage(const tm_ledger *ledger, uint64_t account, int64_t feature, int64_t now,
+    int64_t every, int64_t start, int64_t end, int64_t *sums) {
+    int64_t first = tm_first_grant(ledger, account, feature);
+    if (first < 0 || every == EVERY_YEAR || !ledger->features[feature].tracks_usage) return false;
+    int64_t month_row = tm_find_month(ledger, first, now);
+    const tm_month *month = month_row < 0 ? &(tm_month){0} : &ledger->months[month_row];
+    wide used = 0, over = 0;
+    if (!every || (every == EVERY_MONTH && month->period.start <= start && month->period.end == end)) {
+        over = to_wide(month->over);
+        used = to_wide(month->included) + over;
+    } else {
+        if (!ledger->features[feature].is_recounted) return false;
+        for (int64_t row = first_usage_row(ledger, first); row >= 0; row = next_usage_row(ledger, row)) {
+            const tm_usage *usage = &ledger->usages[row];
+            if (usage->last_ns < start) continue;
+            /* Only Python knows whether a load counts, or usage that may be older than the feature. */
+            if (usage->source || usage->period.start < ledger->features[feature].changed_ns) return false;
+            used += to_wide(usage->cost);
+            over += to_wide(usage->over);
+        }
+    }
+    sums[0] = clamp_to_int64(used);
+    sums[1] = clamp_to_int64(over);
+    return true;
+}
 
 int64_t tm_list_accounts(const tm_ledger *ledger, int64_t feature, int64_t *row, int64_t end,
     uint64_t *accounts, int64_t capacity) {
@@ -60,6 +92,17 @@ static void choose_alert_window(
     list->has_long_window = is_long;
 }
 
+static void add_to_period(const tm_grant *grant, int64_t every, balance_list *list) {
+    if (!every) return;
+    list->allowances_used += to_wide(grant->present.used) + to_wide(grant->present.beyond);
+    list->allowances_overage += to_wide(grant->present.beyond);
+    if (every < list->period_every ||
+        (every == list->period_every && grant->window_start >= list->period.start))
+        return;
+    list->period_every = every;
+    list->period = (tm_interval){grant->window_start, grant->window_end};
+}
+
 static void add_running_grant(
     const tm_ledger *ledger, const tm_grant *grant, tm_account_row *found, balance_list *list) {
     int64_t amount = grant_amount(ledger, grant), used = clamp_to_int64(to_wide(grant->present.used));
@@ -83,6 +126,7 @@ static void add_running_grant(
         });
     found->overage = clamp_to_int64((wide)found->overage + to_wide(grant->present.beyond));
     choose_alert_window(grant, reset_schedule(ledger, grant), found, list);
+    add_to_period(grant, reset_schedule(ledger, grant), list);
     list->asked.grants_change_ns = min_i64(list->asked.grants_change_ns, terms_change_time(ledger, grant));
 }
 
@@ -134,10 +178,32 @@ static void add_default_allowance(const tm_ledger *ledger, const tm_grant *defau
         add_running_grant(ledger, default_grant, found, list);
     } else if (allowance->tracks_usage && has_billing_day(ledger, found->account)) {
         found->known = min_i64(found->known, KNOWN_USAGE);
+        list->ended_every = max_i64(list->ended_every, allowance->rule <= EVERY_YEAR ? allowance->rule : 0);
     } else {
         tm_grant unused = unused_default_allowance(ledger, feature);
         add_running_grant(ledger, &unused, found, list);
     }
+}
+
+/* Fill in the figures of the running period, by the rule of Python's `period_usage`. */
+static void fill_period(
+    const tm_ledger *ledger, int64_t feature, int64_t now, tm_account_row *found, const balance_list *list) {
+    found->period_used = -1;
+    if (found->known != KNOWN_ALL) {
+        /* Any usage would have renewed the windows, but the billing month may have begun before them. */
+        bool is_idle = list->ended_every == EVERY_DAY || (found->used_until_ns <= now && !found->used);
+        if (found->known == KNOWN_USAGE && is_idle && !list->period_every) found->period_used = 0;
+        return;
+    }
+    int64_t sums[2] = {0, 0};
+    if (!tm_read_period_usage(ledger, found->account, feature, now, list->period_every, list->period.start,
+            list->period.end, sums) &&
+        found->used > list->allowances_used)
+        return;
+    int64_t overage = min_i64(max_i64(sums[1], clamp_to_int64(list->allowances_overage)), found->overage);
+    found->period_used = max_i64(sums[0], clamp_to_int64(list->allowances_used));
+    found->period_amount =
+        found->amount > 0 ? clamp_to_int64((wide)found->period_used - overage + found->left) : found->amount;
 }
 
 static void fill_account_row(
@@ -147,6 +213,9 @@ static void fill_account_row(
     *found = (tm_account_row){.account = found->account, .known = KNOWN_ALL};
     list->count = 0;
     list->has_long_window = false;
+    list->period = (tm_interval){0};
+    list->period_every = list->ended_every = 0;
+    list->allowances_used = list->allowances_overage = 0;
     const tm_grant *default_grant = NULL;
     bool is_replaced = false;
     for (int64_t row = first; row >= 0; row = next_grant(ledger, row)) {
@@ -157,16 +226,20 @@ static void fill_account_row(
         }
         if (now < grant->starts_ns && grant->starts_ns < grant->expires_ns)
             list->asked.grants_change_ns = min_i64(list->asked.grants_change_ns, grant->starts_ns);
+        if (now < grant->starts_ns && !is_recurring(grant) && to_wide(grant->present.used))
+            found->known = KNOWN_NOTHING; /* it has paid debt in advance, which is overage until it starts */
         if (now >= grant->starts_ns && !is_recurring(grant) && grant->amount > 0)
             found->granted = clamp_to_int64((wide)found->granted + grant->amount);
         if (!is_in_force(grant, now)) continue;
         is_replaced |= replaces_default(grant);
         found->has_own_grants |= !(grant->every & EVERY_PLAN);
-        if (now < grant_renewal_time(ledger, grant))
+        if (now < grant_renewal_time(ledger, grant)) {
             add_running_grant(ledger, grant, found, list);
-        else
-            found->known = min_i64(
-                found->known, is_window_unused(ledger, first, grant, now) ? KNOWN_USAGE : KNOWN_NOTHING);
+            continue;
+        }
+        found->known =
+            min_i64(found->known, is_window_unused(ledger, first, grant, now) ? KNOWN_USAGE : KNOWN_NOTHING);
+        list->ended_every = max_i64(list->ended_every, reset_schedule(ledger, grant));
     }
     if (!is_replaced && ledger->features[feature].amount != NOTHING)
         add_default_allowance(ledger, default_grant, feature, now, found, list);
@@ -196,6 +269,7 @@ int64_t tm_read_accounts(const tm_ledger *ledger, const tm_caps *caps, const tm_
     for (int64_t cells = 0; done < count && cells < cells_max; done++) {
         tm_account_row *found = &rows[done];
         fill_account_row(ledger, feature, now, found, &list);
+        fill_period(ledger, feature, now, found, &list);
         if (source_count == 0) continue;
         tm_recent_costs recent;
         int64_t read = tm_read_recent_costs(

@@ -36,13 +36,14 @@ class CustomerParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     order: Annotated[
         str,
         Meta(
-            description=f"One of {', '.join(ORDERS)}. `share` sorts by the fraction used. "
+            description=f"One of {', '.join(ORDERS)}. `share`, `used` and `amount` sort by the figures of "
+            "the running period. "
             "With a `-` before the order, the largest comes first."
         ),
     ] = "-share"
     search: Search = ""
     plan: str = ""  # Only accounts on this base plan.
-    # The least fraction used, such as 0.8.
+    # The least fraction used in the running period, such as 0.8.
     min_share: Annotated[str, Meta(pattern="^\\d{1,9}(\\.\\d+)?$")] = "0"
     has_overage: Flag = None
     was_refused: Annotated[Flag, Meta(description=f"In the last {REFUSAL_DAYS} days.")] = None
@@ -60,7 +61,8 @@ class CustomerDocument(EntitlementDocument, frozen=True, kw_only=True):
 
     plan: str | None  # The code of the base plan, or of the default plan.
     plan_name: str
-    share: float | None  # The fraction used: `total_used` / `amount`. Null if `amount` is unlimited or 0.
+    share: float | None  # `total_used` / `amount`, with earlier months. Null if `amount` is unlimited or 0.
+    period_share: float | None  # The fraction used: `period_used` / `period_amount`. Null as for `share`.
     refusals: Annotated[int, Meta(description=f"In the last {REFUSAL_DAYS} days.")]
     last_refused_at: Timestamp | None
 

@@ -2,7 +2,7 @@
 
 import { ask } from "../common/api.js";
 import { amountText, badge, figure, h, meter } from "../common/elements.js";
-import { day, dayInWords, endInWords, inCents, inUnit, many } from "../common/format.js";
+import { day, dayInWords, difference, endInWords, inCents, inUnit, many } from "../common/format.js";
 import { named } from "../common/names.js";
 import { live } from "../common/parts.js";
 
@@ -24,22 +24,21 @@ function estimateOf({ estimate, unit }, zone) {
     h("p", { class: "soft" }, Number(pace) ? `At about ${about(pace, unit)} a day, the average of the last ${many(days, "day")}.` : `Nothing was used on the last ${many(days, "day")}.`));
 }
 
-function balance(found, zone, inMonth) {
+function balance(found, zone) {
+  const { period_used: used, period_overage: over, period_amount: whole } = found;
   const shown = (amount, rounding) => amountText(amount, found.unit, rounding);
-  const parts = Number(found.overage) > 0 && h("p", {}, shown(found.used), " included + ", badge([shown(found.overage), " overage"], "warn"));
-  const earlier = Number(inMonth) < Number(found.total_used) && h("p", {}, shown(inMonth), " used this billing month, and the rest earlier.");
+  const parts = Number(over) > 0 && h("p", {}, shown(difference(used, over)), " included + ", badge([shown(over), " overage"], "warn"));
   const debt = Number(found.debt) > 0 && h("p", {}, badge([shown(found.debt, "up"), " debt"], "bad"), " The next credits pay it first.");
-  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", {}, shown(found.total_used), " used"), parts, earlier, debt];
+  if (found.left === null) return [h("p", { class: "figure" }, "no limit"), h("p", {}, shown(used), " used"), parts, debt];
   if (!Number(found.amount)) {
-    return [h("p", { class: "figure" }, "none"), h("p", { class: "soft" }, "No plan or credits include it now."), parts && h("p", {}, shown(found.total_used), " used"), parts, debt];
+    return [h("p", { class: "figure" }, "none"), h("p", { class: "soft" }, "No plan or credits include it now."), Number(used) > 0 && h("p", {}, shown(used), " used"), parts, debt];
   }
-  const part = 1 - Number(found.left) / Number(found.amount);
+  const part = 1 - Number(found.left) / (Number(whole) || 1);
   return [
     figure(found.left, " left", found.unit, "down"),
     meter(part, !found.allowed ? "bad" : part >= NEARLY ? "warn" : ""),
-    h("p", {}, shown(found.total_used), " of ", shown(found.amount), " used ", !found.allowed && badge("refused now", "bad")),
+    h("p", {}, shown(used), Number(whole) > 0 && [" of ", shown(whole)], " used ", !found.allowed && badge("refused now", "bad")),
     parts,
-    earlier,
     debt,
     h("p", { class: "soft" }, Number(found.rolled_over) > 0 && ["Includes ", shown(found.rolled_over, "down"), " rolled over. "], Number(found.held) > 0 && [shown(found.held), " reserved. "],
       limitOf(found), found.resets_at && ` Resets on ${dayInWords(found.resets_at, zone)}.`),
@@ -53,9 +52,7 @@ function balance(found, zone, inMonth) {
  */
 export const allowance = (account, feature, zone, more) => live(named("feature", feature), async () => {
   const [found, end] = await Promise.all([ask("/v1/entitlements", { account, feature }), more()]);
-  // A top-up counts as used from its start. The month is read afterwards, so that new usage can't look like earlier usage.
-  const usage = Number(found.used) > 0 && await ask("/v1/feature-usage", { account, feature, period: "current" }).catch(() => null);
-  return [balance(found, zone, usage?.months?.[0]?.used), estimateOf(found, zone), end];
+  return [balance(found, zone), estimateOf(found, zone), end];
 });
 
 /** Returns one tile for the features that no metric draws on: a switch is on or off, and seats are a number. */

@@ -15,7 +15,7 @@ const COLUMNS = [
 ];
 const FRACTIONS = [["", "any"], ["0.5", "50% or more"], ["0.8", "80% or more"], ["1", "100% or more"]];
 const WITHIN = [["", "any"], ["0", "has run out"], ["7", "within 7 days"], ["30", "within 30 days"]];
-const SAVED = ["account", "plan", "share", "total_used", "amount", "overage", "refusals", "last_refused_at", "runs_out_at"];
+const SAVED = ["account", "plan", "share", "total_used", "amount", "overage", "refusals", "last_refused_at", "runs_out_at", "period_share", "period_used", "period_amount"];
 
 /** The settings of the list that an address has besides the feature. */
 export const FILTERS = ["search", "plan", "min_share", "within", "has_overage", "was_refused", "outgrown"];
@@ -27,8 +27,8 @@ function read({ within, search, ...choice }, limit, cursor) {
   return ask("/v1/customers", { ...choice, search: search.trim(), runs_out_before: before, limit, cursor });
 }
 
-function percentageCell({ share: fraction, amount }) {
-  if (fraction === null) return h("span", { class: "soft" }, amount === null ? "no limit" : "nothing included");
+function percentageCell({ period_share: fraction, amount }) {
+  if (fraction === null) return h("span", { class: "soft" }, amount === null ? "no limit" : Number(amount) ? "nothing left" : "nothing included");
   const tone = fraction >= 1 ? "bad" : fraction >= NEAR ? "warn" : "";
   return h("div", { class: "used-percentage" }, meter(fraction, tone), `${number(Math.floor(fraction * 100 + 1e-9))}%`);
 }
@@ -41,8 +41,8 @@ function runOutCell({ estimate, share: fraction, used, amount }, zone) {
 
 function cells(one, zone) {
   const last = one.refusals > 0 && h("small", {}, "last ", moment(one.last_refused_at, day(one.last_refused_at, zone)));
-  return [link(["accounts", one.account], one.account), one.plan_name || one.plan || "", percentageCell(one), amountCell(one.total_used, one.unit),
-    amountCell(one.amount, one.unit) ?? "", one.overage === "0" ? "" : amountCell(one.overage, one.unit), last ? h("span", {}, number(one.refusals), last) : "", runOutCell(one, zone)];
+  return [link(["accounts", one.account], one.account), one.plan_name || one.plan || "", percentageCell(one), amountCell(one.period_used, one.unit),
+    amountCell(one.period_amount, one.unit) ?? "", one.overage === "0" ? "" : amountCell(one.overage, one.unit), last ? h("span", {}, number(one.refusals), last) : "", runOutCell(one, zone)];
 }
 
 /** Gives a table heads that name an order in `data-order`, in place of those that sort the rows in the browser. */

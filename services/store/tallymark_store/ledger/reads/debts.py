@@ -1,4 +1,4 @@
-"""Reads the open debt of accounts, without a replay or a file (ADR 60). Recount stale chains first."""
+"""Reads the open debt of accounts, without a file (ADR 60). Recount stale chains first."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import heapq
 
 from tallymark_core.library import core
 from tallymark_protocol.arithmetic import int128
+from tallymark_store.ledger.grants.balances import Balance
 from tallymark_store.ledger.recount.debt import ONE_TIME
 from tallymark_store.ledger.recount.ended_months import Month
+from tallymark_store.ledger.recount.replay import Replayer
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import unpack_int128
 from tallymark_store.ledger.storage.tables import DEBT_INCURRED_INVERTED, read_int128
@@ -41,6 +43,23 @@ def paid_so_far(ledger: LedgerState, account: int, feature_index: int, month: Mo
         if from_ns <= starts.item(row) < month.end_ns and grants["every"].item(row) in ONE_TIME
     )
     return int128.clamp_to_int64(month.debt_paid - in_advance)
+
+
+def without_advance_payments(
+    ledger: LedgerState, account: int, feature_index: int, balances: list[Balance], now_ns: int
+) -> list[Balance]:
+    """Return an account's balances as they are before its future grants pay debt, which is overage so far."""
+    paying = {one.offset for one in balances if now_ns < one.starts_ns and one.used and one.every in ONE_TIME}
+    if not paying:
+        return balances
+    counters = Replayer(ledger, account, feature_index, skips_measuring=True).counters_at(now_ns)
+    overages = {offset: one.beyond for offset, one in counters.items()}
+    return [
+        one._replace(used=0)
+        if one.offset in paying
+        else one._replace(beyond=overages.get(one.offset, one.beyond))
+        for one in balances
+    ]
 
 
 def debtors(ledger: LedgerState, feature_index: int, after: int, count: int) -> list[int]:

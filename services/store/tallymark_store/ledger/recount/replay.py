@@ -28,7 +28,7 @@ from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.grant_order import GrantOrder
 from tallymark_store.ledger.recount.legacy_opening_balances import refund
 from tallymark_store.ledger.recount.overage_changes import OverageChanges, with_reported_overage
-from tallymark_store.ledger.recount.replay_state import MonthSums, ReplayGrant, is_payable
+from tallymark_store.ledger.recount.replay_state import MonthSums, ReplayGrant, WindowCounter, is_payable
 from tallymark_store.ledger.recount.reserved_usage import ReservedUsage, ended_windows
 from tallymark_store.ledger.recount.shedding import NO_MONTH, ReplayRange, replay_ranges
 from tallymark_store.ledger.rules.plan_grants import PlanGrant
@@ -185,6 +185,12 @@ class Replayer:
         """Replay the rows, and return the overage of a trial's windows that have ended by `until_ns`."""
         self._replay_rows(self._restore_start(None))
         return self.grants.trial_overage(plan, until_ns)
+
+    def counters_at(self, time_ns: int) -> dict[int, WindowCounter]:
+        """Replay up to and including an instant, and return the windows in force, by their grant's offset."""
+        self._stored = [row for row in self._stored if row.start_ns <= time_ns]
+        self._advance_to(time_ns, self._replay_rows(self._restore_start(None)))
+        return {one.offset: self.grants.counter(one, time_ns) for one in self.grants.in_force(time_ns)}
 
     def interval_usages(self, replay_range: ReplayRange | None, month: Period) -> list[IntervalUsage]:
         """Replay the rows, and return the usage of each interval of `month`."""
