@@ -13,8 +13,8 @@ from tallymark_store.calls.spend import calls as spend_calls
 
 from .browser import SAVED, browser
 from .customer_scene import SCRIPT, USAGE, press, serving, settings_of, shown
-from .test_looks import violations_of
-from .test_plans import confirm, submit
+from .test_looks import open_dialog, violations_of
+from .test_plans import OPEN, confirm, submit
 
 pytestmark = pytest.mark.ci
 
@@ -324,3 +324,22 @@ async def test_the_screens_with_dollars_look_right(world):
         await page.go(f"{base}#/{screen}")
         found += [f"{screen}, {one}" for one in await violations_of(page)]
     assert not found, "\n".join(found)
+
+
+@pytest.mark.long
+async def test_used_means_this_period_and_a_limit_on_overage_says_what_stays_payable(world):
+    client, page, base = world
+    await client.grant("globex", "ai", 40 * DOLLAR, starts_at=noon(1, 2), paid=True)
+    await client.ingest(call("globex", "large", 4_200_000, noon(1, 7)))
+    await client.grant("globex", "ai", 20 * DOLLAR, every="month", limit="soft", max_overage=200 * DOLLAR)
+    has(await page.go(f"{base}#/customers?feature=ai"), "acme 9% $4.58 $48.50", "globex 0% $0.00 $20.00")
+    has(await page.go(f"{base}#/accounts/globex"), "$0.00 of $20.00 used")
+    for button, name, value in ("New grant", "limit", "soft"), ("New cap", "counts", "overage"):
+        await open_dialog(page, button)
+        assert "is still payable" not in await page.run("document.body.innerText")
+        await page.fill(name, value, OPEN)
+        await page.text_with("is still payable")
+
+    await page.load(f"{base}customer#token={await client.keys.token('globex', sets_caps=True)}")
+    has(await shown(page, "$0.00 of $20.00 used"), "can exceed the limit on extra usage, and may be charged")
+    await page.text_with("can exceed the budget, and is still charged")

@@ -125,6 +125,7 @@ function allowanceOf(words, { entitlement, caps, sources, recharge, time_zone: z
         isOver ? badge(some("over", overage), "warn") : h("span", { class: "soft", title: words.tooltip(left, unit) }, rest)),
       isLimited && meter({ used: total - overage, over: overage, held, left, isOpen: allowed }),
       facts(!isOver && some("overEarlier", overage), some("rolledOver", rolled, DOWN), some("reserved", held), amount !== null && limit === "soft" && (most === null ? words.say("overageAllowed") : some("overageUpTo", most))),
+      facts(amount !== null && limit === "soft" && (most !== null || caps.some(({ cap }) => cap.counts === "overage")) && words.say("overagePayable")),
       facts(some("debt", entitlement.debt, UP)),
       estimateOf(words, entitlement, zone),
       recharge && rechargeOf(words, recharge, unit),

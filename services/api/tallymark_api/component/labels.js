@@ -45,6 +45,7 @@ export const LABELS = {
   resets: "Resets {date}",
   overageAllowed: "Extra usage is allowed",
   overageUpTo: "Extra usage is allowed, up to {amount}",
+  overagePayable: "Work that is under way, or is reported later, can exceed the limit on extra usage, and may be charged.",
   unlimited: "Unlimited",
   notIncluded: "Not included",
   limitReached: "Limit reached",

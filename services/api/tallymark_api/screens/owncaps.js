@@ -3,6 +3,7 @@
 import { Wording, h, patch, settingOf } from "/tallymark-usage.js";
 
 const BUDGET = "overage_budget"; // the code of a budget that the page creates
+const PAYABLE = "Work that is under way, or is reported later, can exceed the budget, and is still charged.";
 const WINDOWS = [["day", "A day"], ["hour", "An hour"], ["week", "A week"], ["month", "A month"]];
 
 const field = (label, control) => h("label", {}, h("span", {}, label), control);
@@ -23,7 +24,7 @@ function formsOf(words, feature) {
   const forms = own.map((state) => ({
     key: `own ${state.cap.code}`,
     title: isBudget(state) ? `Budget for ${name}` : `Limit on ${name}`,
-    text: words.cap(state.cap, entitlement.unit),
+    text: isBudget(state) ? `${words.cap(state.cap, entitlement.unit)}. ${PAYABLE}` : words.cap(state.cap, entitlement.unit),
     fields: [
       amountField(inUnit("Amount", entitlement), isBudget(state) ? "budget" : "amount", state.cap.amount),
       isBudget(state) && alertsField(state.cap),
@@ -37,7 +38,7 @@ function formsOf(words, feature) {
     forms.push({
       key: "budget",
       title: `Budget for ${name}`,
-      text: "The most to use each month beyond what is included.",
+      text: `The most to use each month beyond what is included. ${PAYABLE}`,
       fields: [amountField(inUnit("Amount", entitlement), "budget"), alertsField(), button("save", "Set the budget")],
       capOf: ({ budget, percents }) => ({ code: BUDGET, amount: budget, every: "month", counts: "overage", ...alertsOf(percents) }),
     });
@@ -93,7 +94,7 @@ export function showOwnCaps(section, usage, view) {
   section.hidden = !forms.length;
   if (section.hidden) return section.replaceChildren();
   if (!section.firstChild) {
-    section.append(h("h2", {}, "Your limits"), h("p", { class: "soft" }, "Usage beyond a limit is refused. Your limits hold besides those of your plan."),
+    section.append(h("h2", {}, "Your limits"), h("p", { class: "soft" }, "New requests beyond a limit are refused. Your limits hold besides those of your plan."),
       h("div", { class: "card" }), h("p", { class: "said", role: "status", tabindex: -1 }));
   }
   const [card, said] = [section.querySelector(".card"), section.querySelector(".said")];

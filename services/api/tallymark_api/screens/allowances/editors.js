@@ -30,6 +30,8 @@ export function pairsEditor(prefix, known, [name, label, attributes]) {
   return { fields: [...[...Object.entries(known ?? {}), []].map(pair), add], read };
 }
 
+const payableNote = () => h("p", { class: "soft whole" }, "Takes and reservations stop at this limit. Usage that is ingested or settled beyond it is still payable.");
+
 /** Returns the `fields` of a cap, and `read`, which returns the cap in a form's values. `known` is the present cap. */
 export function capEditor(prefix, known) {
   const field = (name, label, attributes) => input(prefix + name, label, attributes);
@@ -42,6 +44,7 @@ export function capEditor(prefix, known) {
     field("amount", "Amount", { ...OPTIONAL, value: known?.amount, placeholder: "no limit" }),
     field("counts", "Counts", { options: COUNTS, value: known?.counts }),
     field("percents", "Alerts at percent used", { ...PERCENTS, value: known?.alert_at_percent?.join(", ") }),
+    shownIf((valueOf) => valueOf(`${prefix}counts`) === "overage", payableNote()),
     shownIf((valueOf) => valueOf(`${prefix}counts`) === "usage",
       field("every", "Window, such as 5 hours, day or week", { required: true, value: known?.every ?? "day" }),
       field("from_first_use", "The first use opens a window", { type: "checkbox", checked: known?.from_first_use }),
@@ -90,7 +93,7 @@ export function capsEditor(prefix, known = []) {
 /** Returns the fields for a limit. Their names begin with `prefix`. */
 export const limitFields = (prefix, known) => [
   input(`${prefix}limit`, "When nothing is left", { options: LIMITS, value: known?.limit }),
-  shownIf((valueOf) => valueOf(`${prefix}limit`) === "soft", input(`${prefix}max_overage`, "Maximum overage", { ...OPTIONAL, value: known?.max_overage, placeholder: "none" })),
+  shownIf((valueOf) => valueOf(`${prefix}limit`) === "soft", input(`${prefix}max_overage`, "Maximum overage", { ...OPTIONAL, value: known?.max_overage, placeholder: "none" }), payableNote()),
 ];
 
 const planFields = (prefix, known) => [

@@ -89,7 +89,7 @@ function byFeature(settings, features, plans) {
     timer = setTimeout(list.refill, TYPING_MS);
   };
   const fields = h("div", { class: "filters wide", role: "search", input: onChoice }, searchField(choice.search), customerFields(features, plans, choice));
-  return ["Customers", h("h1", {}, "Customers", h("small", {}, choice.outgrown ? "Accounts that run out within 30 days, or that were refused or had overage in the last 30 days." : "What each account has used of its allowance and credits, and when they run out at the last week's pace.")), links, fields, list];
+  return ["Customers", h("h1", {}, "Customers", h("small", {}, choice.outgrown ? "Accounts that run out within 30 days, or that were refused or had overage in the last 30 days." : "What each account has used of its allowance and credits in this period, and when they run out at the last week's pace.")), links, fields, list];
 }
 
 /** All accounts with usage, searched while somebody types. */
