@@ -114,6 +114,7 @@ class Billed(NamedTuple):
     start_s: int
     end_s: int
     amount: int
+    is_paid: bool = True  # of an invoice
 
 
 class Count:
@@ -302,7 +303,9 @@ class Count:
                 unpaid["trial_overage" if is_trial else "over_hard_limit"] += over
             else:
                 packs.debt += over
-        unpaid.update(open_debt=packs.debt, disputed_credits=packs.disputed_usage)
+        unpaid.update(
+            open_debt=packs.debt, disputed_credits=packs.disputed_usage, refunded_credits=packs.refunded_usage
+        )
         return Judged(used.total() + packs.paid_usage, due, unpaid, wrong)
 
     def _cut_short(self, feature: str) -> dict[Period, int]:

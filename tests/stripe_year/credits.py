@@ -2,7 +2,7 @@
 
 Usage draws on the oldest pack first, and a new pack first pays the debt. A pack is worth the part of its
 money that the business has kept. If it has covered more than that, the debt that it paid is owed again, and
-the rest is disputed.
+the rest is refunded or disputed.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ class Payment(NamedTuple):
     cents: int
     returned: int  # by refunds and lost disputes
     disputed: int  # by open disputes
+    refunded: int = 0  # a part of `returned`
 
 
 def payment_of(objects: dict[str, dict[str, dict]], intent: str, now_s: int) -> Payment:
@@ -33,13 +34,15 @@ def payment_of(objects: dict[str, dict[str, dict]], intent: str, now_s: int) -> 
         for status in ("lost", "needs_response")
     )
     packs = checkout["line_items"]["data"][0]["quantity"]
-    return Payment(now_s, checkout["id"], packs, charge["amount"], charge["amount_refunded"] + lost, disputed)
+    refunded = charge["amount_refunded"]
+    return Payment(now_s, checkout["id"], packs, charge["amount"], refunded + lost, disputed, refunded)
 
 
 @dataclasses.dataclass
 class _Pack:
     amount: int = 0
     undisputed: int = 0  # the part of the amount that stays even if the open disputes are lost
+    unrefunded: int = 0  # the credits that the money pays for if all disputes are won
     used: int = 0
     debt_paid: int = 0  # a part of `used`
 
@@ -61,7 +64,11 @@ class Credits:
 
     @property
     def disputed_usage(self) -> int:
-        return sum(max(one.used - one.undisputed, 0) for one in self._packs.values())
+        return sum(max(min(one.used, one.unrefunded) - one.undisputed, 0) for one in self._packs.values())
+
+    @property
+    def refunded_usage(self) -> int:
+        return sum(max(one.used - one.unrefunded, 0) for one in self._packs.values())
 
     def note(self, payment: Payment, per_pack: int) -> None:
         """Take in a new payment, or a change of one."""
@@ -69,6 +76,7 @@ class Credits:
         kept = max(payment.cents - payment.returned, 0)
         pack.amount = bought * kept // payment.cents
         pack.undisputed = bought * max(kept - payment.disputed, 0) // payment.cents
+        pack.unrefunded = bought * (payment.cents - payment.refunded) // payment.cents
         reopened = min(pack.debt_paid, max(pack.used - pack.amount, 0))
         pack.used -= reopened
         pack.debt_paid -= reopened

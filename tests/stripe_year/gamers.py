@@ -118,6 +118,7 @@ class Disputer(Overdrawer):
         rng = self._rng
         if left := await product.left("exports"):
             await product.run_job("exports", quote=1, cost=rng.randint(1, left + 40))
+            await product.visit_checkout()  # Stripe's clock may be a second behind, and dates a lost dispute
         if self._open and rng.random() < 0.5:
             is_won = rng.random() < 0.25
             self._stripe.close_dispute(self._open.pop(0), is_won=is_won)
@@ -186,4 +187,57 @@ class Pauser(Gamer):
         self._after_some_days(self._pause)
 
 
-GAMERS = (TrialGamer, UpgradeGamer, Overdrawer, Disputer, Flooder, Latecomer, Pauser)
+class Refunder(Disputer):
+    """Uses its packs, and gets money back for them. Some refunds fail, and some payments are disputed too."""
+
+    def __init__(self, *arguments) -> None:
+        super().__init__(*arguments)
+        self._refunds: list[Object] = []
+
+    async def play(self, product: Product) -> None:
+        rng = self._rng
+        if not self._undisputed or rng.random() < 0.4:
+            await super().play(product)
+            return
+        if left := await product.left("exports"):
+            await product.run_job("exports", quote=1, cost=rng.randint(left // 2 + 1, left + 40))
+        await product.visit_checkout()
+        if self._refunds and rng.random() < 0.2:
+            self._stripe.fail_refund(self._refunds.pop())
+            self._actions["failed refunds"] += 1
+            return
+        bought = rng.choice(self._undisputed)
+        charge = self._stripe.objects["charge"][
+            self._stripe.objects["payment_intent"][bought["payment_intent"]]["latest_charge"]
+        ]
+        if (most := 100 - 100 * charge["amount_refunded"] // charge["amount"]) > 0:
+            self._refunds.append(self._stripe.refund(bought, rng.choice([most, rng.randint(1, most)])))
+            self._actions["refunds"] += 1
+
+
+class Defaulter(Gamer):
+    """Runs up overage on a card that fails. Its invoices stay open, are given up, or are paid later."""
+
+    def _decide(self) -> None:
+        if not self._live("main"):
+            self._begin("pro")
+            self._appetite = 2.5
+            self._stripe.decline(self.id)
+            for days in range(1, 20, 3):
+                self._plan_within_life(self._stripe.time_s + days * DAY_S, lambda: self._use_product("main"))
+            self._plan_within_life(self._stripe.time_s + self._rng.randrange(60, 400) * DAY_S, self._pay)
+
+    async def play(self, product: Product) -> None:
+        del product
+        latest = {one["latest_invoice"] for one in self._subscriptions.values()}
+        older = [
+            one
+            for one in self._stripe.invoices.of(self.id)
+            if one["status"] == "open" and one["id"] not in latest
+        ]
+        if older and self._rng.random() < 0.1:
+            self._stripe.invoices.give_up(older[0], "mark_uncollectible")
+            self._actions["invoices given up"] += 1
+
+
+GAMERS = (TrialGamer, UpgradeGamer, Overdrawer, Disputer, Flooder, Latecomer, Pauser, Refunder, Defaulter)

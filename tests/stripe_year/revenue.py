@@ -1,6 +1,6 @@
 """Holds the answer of `check revenue`, and the money on Stripe's invoices, to the count.
 
-For each account and feature: served = covered by allowances and paid credits + invoiced + listed.
+For each account and feature: served = covered by allowances and paid credits + on paid invoices + listed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,16 @@ from fractions import Fraction
 from .count import Billed, Count
 from .price_list import OFFERS, PRODUCTS, plan_of
 
-CAUSES = ("trial_overage", "over_hard_limit", "open_debt", "uninvoiced", "unreported", "disputed_credits")
+CAUSES = (
+    "trial_overage",
+    "over_hard_limit",
+    "open_debt",
+    "uninvoiced",
+    "unreported",
+    "unpaid_invoices",
+    "refunded_credits",
+    "disputed_credits",
+)
 
 
 def answer_differences(answer: dict, *, is_safe: bool) -> Iterator[str]:
@@ -45,9 +54,11 @@ def cause_differences(
     """Yield where an account's causes, or their sum, differ from the count, and add to the figures."""
     for feature in PRODUCTS:
         judged, billed = count.judge(feature), sum(one.amount for one in invoiced if one.feature == feature)
+        paid = sum(one.amount for one in invoiced if one.feature == feature and one.is_paid)
         own = {
             **judged.unpaid,
             "uninvoiced": judged.due.total() - billed,
+            "unpaid_invoices": billed - paid,
             "unchecked": count.unchecked[feature],
         }
         for cause in (*CAUSES, "unchecked"):
@@ -56,8 +67,8 @@ def cause_differences(
                 yield f"{feature}, {cause}: {own.get(cause, 0)} counted, {listed[feature, cause]} listed"
         served, unpaid = count.served(feature), sum(listed[feature, cause] for cause in CAUSES)
         figures.update({"units served": served, "units covered": judged.covered})
-        if served != judged.covered + billed + unpaid:
-            yield f"{feature}: {served} served, {judged.covered} covered, {billed} invoiced, {unpaid} listed"
+        if served != judged.covered + paid + unpaid:
+            yield f"{feature}: {served} served, {judged.covered} covered, {paid} paid, {unpaid} listed"
 
 
 def beyond_payments(count: Count, feature: str, paid_lines: Iterable[dict]) -> int:

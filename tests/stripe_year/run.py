@@ -376,7 +376,10 @@ class Run:
         listing = {name: one for name, one in senders.items() if one.uninvoiced_code in metrics}
         for customer, life in self._customers.items():
             account = life.account
-            invoiced = [Billed(*line[:4]) for line in self._stripe.invoices.usage[customer]]
+            invoiced = [
+                Billed(*line[:4], line.invoice["status"] == "paid")
+                for line in self._stripe.invoices.usage[customer]
+            ]
             listed = [
                 one for name, sender in listing.items() for one in await self._listed(sender, name, account)
             ]

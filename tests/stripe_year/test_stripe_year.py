@@ -16,6 +16,7 @@ from .run import STEP_MAX_S, run
 GAMES = (
     *("gamed trials", "upgrades on the last day", "jobs that cost more than was left", "disputes lost"),
     *("floods", "pauses", "units of disputed_credits", "units of uninvoiced"),
+    *("units of refunded_credits", "units of unpaid_invoices"),
 )
 
 
@@ -57,7 +58,7 @@ async def test_a_thousand_customers_are_served_and_billed_as_stripe_has_them_for
 
 @pytest.mark.long
 async def test_a_few_customers_are_served_and_billed_as_stripe_has_them():
-    differences, figures, _ = await run(8, 2, seed=1, step_s=STEP_MAX_S, close_after_days=3)
+    differences, figures, _ = await run(10, 2, seed=2, step_s=STEP_MAX_S, close_after_days=3)
     assert differences == []
     assert min(figures["overage invoiced"], figures["takes allowed"], figures["takes refused"]) > 0
     assert [name for name in (*GAMES, "units of open_debt") if not figures[name]] == []

@@ -15,6 +15,8 @@ Cause = Literal[
     "open_debt",
     "uninvoiced",
     "unreported",
+    "unpaid_invoices",
+    "refunded_credits",
     "disputed_credits",
     "unchecked",
 ]
@@ -24,6 +26,8 @@ TITLES: Final[dict[Cause, str]] = {
     "open_debt": "open debt",
     "uninvoiced": "reported, on no invoice",
     "unreported": "can't be reported",
+    "unpaid_invoices": "on unpaid invoices",
+    "refunded_credits": "used and refunded",
     "disputed_credits": "disputed credits",
     "unchecked": "served unchecked",
 }
@@ -33,6 +37,8 @@ ADVICE: Final[dict[Cause, str]] = {
     "open_debt": "the account's next credits pay it; to forgive it, grant that amount",
     "uninvoiced": "invoice it by hand, or credit a negative amount; if `unsure`, see its invoice first",
     "unreported": "`tallymark senders list` says why",
+    "unpaid_invoices": "collect the invoices at Stripe, or invoice the usage of a void one by hand",
+    "refunded_credits": "refund only what is left of a grant; if the customer pays again, raise the grant",
     "disputed_credits": "`tallymark check stripe` lists the disputes that you can still answer",
     "unchecked": "to refuse requests in an outage, set `otherwise` in the middleware or the gate",
 }
@@ -53,7 +59,7 @@ class UnpaidDocument(msgspec.Struct, frozen=True, kw_only=True):
     advice: str  # What to do about it.
     feature: str | None  # Null for a sender that reports no feature's overage.
     metric: str | None = None  # The metric of such a sender.
-    sender: str | None = None  # The sender's id, for `uninvoiced` and `unreported`.
+    sender: str | None = None  # The sender's id, for `uninvoiced`, `unreported` and `unpaid_invoices`.
     unit: str | None  # The name of the feature's unit.
     amount: Units  # Negative if customers are owed more than they owe.
     requests: int | None = None  # For `unchecked`, the number of requests.
@@ -77,7 +83,8 @@ class UnratedDocument(msgspec.Struct, frozen=True, kw_only=True):
 class RevenueDocument(msgspec.Struct, frozen=True, kw_only=True):
     """What was served that nobody pays for, and the definitions that allow it."""
 
-    period: Interval  # In UTC. `open_debt`, `unreported` and open disputes are listed whatever the period.
+    # In UTC. `open_debt`, `unreported`, open disputes, open invoices and drafts are listed in any period.
+    period: Interval
     unpaid: list[UnpaidDocument]  # Each unit has one cause.
     # Requests that were served while the server didn't answer. Their usage counted later, so it is covered,
     # invoiced, or in `unpaid` too.

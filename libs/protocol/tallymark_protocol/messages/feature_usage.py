@@ -160,11 +160,20 @@ class UnpaidList(Call, ManyRows, frozen=True, tag="unpaid_list"):
     rule = Rule(Right.READ, metrics=Metrics.FEATURE)
 
 
-class UnpaidRow(Message, frozen=True, gc=False):
+class RefundedCredits(Message, frozen=True, gc=False):
+    """The used credits that one lowering of a paid grant has paid back."""
+
+    grant: int  # the offset of the event that made the grant
+    time_ns: int
+    amount: bytes  # 16 bytes
+    payment: str  # the `hashed` id of the grant's PaymentIntent; empty if it has none
+
+
+class UnpaidRow(Message, frozen=True):
     """An account's unpaid usage.
 
-    Each amount has 16 bytes. No usage counts in more than one of `trial_overage`, `over_hard_limit` and
-    `open_debt`.
+    Each amount has 16 bytes. No usage counts in more than one of `trial_overage`, `over_hard_limit`,
+    `open_debt` and `refunded`.
     """
 
     account_id: int
@@ -174,6 +183,7 @@ class UnpaidRow(Message, frozen=True, gc=False):
     unchecked: bytes  # the cost of the takes that were served unchecked
     unchecked_takes: int
     account: str = ""  # the account's name, if it has one
+    refunded: list[RefundedCredits] = []  # regardless of the period, and including those of lost disputes
 
 
 class UnpaidPage(Message, frozen=True):

@@ -380,7 +380,7 @@ class Customers:
         plans, subscription = self._directory.by_code.values(), terms.subscription
         if not any(one.rollover for plan in plans for one in plan.features.values()):
             return True
-        if (invoices := await self._reader.invoices(subscription.id)) is None:
+        if (invoices := await self._reader.invoices({"subscription": subscription.id})) is None:
             text = (
                 "the key may not read invoices, so a rollover leaves out the unused time at a reset of the "
                 "anchor, even if that time wasn't credited: give stripe_key the permission to read invoices"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
@@ -21,7 +21,7 @@ from tallymark_api.stripe.objects import Charge, Dispute
 from tallymark_api.stripe.paid_grants import used_of
 from tallymark_api.stripe.records import DAY_S, DISPUTES, DisputedPayment, Mismatch, PackGrant
 from tallymark_api.stripe.returns import amounts_of
-from tallymark_protocol.definitions.payments import Returned
+from tallymark_protocol.definitions.payments import Returned, hashed
 from tallymark_protocol.messages import JoinCredit
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_runtime.catalogs.joins import all_joins
@@ -59,33 +59,42 @@ class DisputedCredits(NamedTuple):
     is_open: bool  # False: the dispute is lost
     amount: int  # that the disputed money has bought
     used: int | None  # beyond what the rest of the payment pays for; None: as for `used_of`
+    payment: str  # its `hashed` id
+    grants: frozenset[tuple[int, int]]  # the keys of `used_of`
+
+    @property
+    def disputed(self) -> int:
+        """The part of `used` that the dispute leaves unpaid. A refund has paid back the rest."""
+        return min(self.used or 0, self.amount)
 
 
 async def disputed_credits(client: AsyncClient, coordinator: Coordinator) -> list[DisputedCredits]:
     """Return the credits of open and lost disputes, the oldest first. Raises TallymarkError."""
-    return await _credits_of(client, coordinator, (await _stored(coordinator)).values())
+    return await _credits_of(client, coordinator, await _stored(coordinator))
 
 
 async def _credits_of(
-    client: AsyncClient, coordinator: Coordinator, payments: Collection[DisputedPayment]
+    client: AsyncClient, coordinator: Coordinator, payments: Mapping[str, DisputedPayment]
 ) -> list[DisputedCredits]:
     if not payments:
         return []
     features = {one.code for one in await client.features.list()}
     joins = await all_joins(coordinator)
-    buyers = [one.account_id for one in payments] + [
-        one.account_id for each in payments for one in each.grants
+    buyers = [one.account_id for one in payments.values()] + [
+        one.account_id for each in payments.values() for one in each.grants
     ]
     joined = [account for join in joins if join.credits for account in (join.account_id, join.into_id)]
     erased = await erased_among(client, [account for account in (*buyers, *joined) if account is not None])
     found = []
-    for payment in sorted(payments, key=lambda one: one.disputed_s):
-        sums = dict(payment.erased_credits)
+    for name, payment in sorted(payments.items(), key=lambda one: one[1].disputed_s):
+        sums, places = dict(payment.erased_credits), set[tuple[int, int]]()
         refunded = Returned(payment.charge.amount_refunded, 0, payment.charge.amount)
         for grant in payment.grants:
             paid = refunded._replace(lost=payment.open_amount + payment.lost_amount).paid_part(grant.bought)
             credit = JoinCredit(grant.feature, grant.offset)
-            used = await used_of(client, grant.account_id, credit, joins, erased)
+            parts = await used_of(client, grant.account_id, credit, joins, erased)
+            used = None if parts is None else sum(parts.values())
+            places.update(parts or ())
             amount, unpaid = sums.get(grant.feature, (0, 0))
             sums[grant.feature] = (
                 amount + refunded.paid_part(grant.bought) - paid,
@@ -94,7 +103,14 @@ async def _credits_of(
         buyer = None if payment.account_id in erased else payment.account_id
         found += [
             DisputedCredits(
-                buyer, feature, payment.changed_s * SECOND_NS, bool(payment.open_amount), amount, unpaid
+                buyer,
+                feature,
+                payment.changed_s * SECOND_NS,
+                bool(payment.open_amount),
+                amount,
+                unpaid,
+                hashed(name),
+                frozenset(places),
             )
             for feature, (amount, unpaid) in sums.items()
             if amount and feature in features
@@ -204,7 +220,7 @@ class Disputes:
                 if not one.open_amount and one.changed_s < oldest_s:
                     await self._store(payment, None)
                 elif one.account_id in self._directory.erased:
-                    found = await _credits_of(self._client, self._coordinator, [one])
+                    found = await _credits_of(self._client, self._coordinator, {payment: one})
                     kept = {part.feature: (part.amount, part.used) for part in found}
                     await self._store(payment, replace(one, grants=[], erased_credits=kept))
 

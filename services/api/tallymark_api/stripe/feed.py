@@ -21,6 +21,7 @@ from tallymark_api.stripe.objects import Event, PaymentIntent
 from tallymark_api.stripe.records import CURSOR, DAY_S, PROGRESS, Cursor
 from tallymark_api.stripe.returns import Outcome
 from tallymark_api.stripe.signals import (
+    DEBTOR,
     EVENT_TYPES,
     SUBSCRIPTION_EVENTS,
     Subject,
@@ -124,8 +125,10 @@ class Feed:
     def _news_of(self, event: Event) -> _News:
         if event.created < self._since_s:  # the owner's first comparison finds the customers that still wait
             return _News(event.id, event.created, [], change_of(event) if event.id in self._unread else None)
-        if event.id in self._seen or is_plain_renewal(event, self.upgraded_s):
+        if event.id in self._seen:
             return _News(event.id, event.created, [])
+        if is_plain_renewal(event, self.upgraded_s):  # which changes no plan, and may bring an unpaid invoice
+            return _News(event.id, event.created, [one for one in subjects_of(event) if one.kind == DEBTOR])
         change = change_of(event)
         is_unreadable = change is None and event.type in SUBSCRIPTION_EVENTS
         unreadable = str(event.data.object.get("id")) if is_unreadable else ""

@@ -18,8 +18,9 @@ from tallymark_api.stripe import records
 from tallymark_api.stripe.changes import is_plain_renewal
 from tallymark_api.stripe.disputes import DisputedCredits, disputed_credits
 from tallymark_api.stripe.owner import Owner, SignalCatalog
-from tallymark_api.stripe.records import Cursor, Report
+from tallymark_api.stripe.records import Cursor, Debtor, Report
 from tallymark_api.stripe.signals import event_in, subjects_of
+from tallymark_api.stripe.unpaid_invoices import GAPS, debtors
 from tallymark_protocol.errors import BackpressureError, TallymarkError, UnavailableError
 from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.lease import LeaseKeeper
@@ -115,6 +116,11 @@ class StripeFollower:
         if self._client is None:
             raise UnavailableError("the server is starting")
         return await disputed_credits(self._client, self._coordinator)
+
+    async def debtors(self) -> tuple[list[Debtor], list[str]]:
+        """Return the customers with unpaid invoices, and why some may be missing. Raises UnavailableError."""
+        gaps = [one.detail for one in (await self.status()).report.mismatches if one in GAPS]
+        return [*(await debtors(self._coordinator)).values()], gaps
 
     async def catch_up(self) -> None:
         """Wait until no signal waits and no read of events is due, or following Stripe fails.

@@ -94,7 +94,7 @@ class LateInvoices:
         lapses, invoices = self._links.lapses(account), {}
         self._read.discard(account)
         for subscription in dict.fromkeys(one.subscription for one in lapses):
-            if (found := await self._reader.invoices(subscription)) is None:
+            if (found := await self._reader.invoices({"subscription": subscription})) is None:
                 return [_unreadable(account, one) for one in lapses if one.end_s is not None][:1]
             invoices[subscription] = found
         paid, left = settled(lapses, invoices)

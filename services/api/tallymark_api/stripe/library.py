@@ -22,8 +22,10 @@ from tallymark_api.stripe.objects import (
     Dispute,
     Event,
     Invoice,
+    InvoiceLine,
     InvoicePayment,
     LineItem,
+    Meter,
     Page,
     PaymentIntent,
     PhaseItem,
@@ -37,7 +39,13 @@ from tallymark_api.stripe.objects import (
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
 
 if TYPE_CHECKING:
-    from stripe.params import DisputeListParams, EventListParams, RefundListParams, SubscriptionListParams
+    from stripe.params import (
+        DisputeListParams,
+        EventListParams,
+        InvoiceListParams,
+        RefundListParams,
+        SubscriptionListParams,
+    )
     from stripe.params.checkout import SessionListParams
 
 
@@ -103,12 +111,31 @@ class StripeReader:
                 found[index] = msgspec.structs.replace(one, items=Page(items, has_more=False))
         return found
 
-    async def invoices(self, subscription: str) -> list[Invoice] | None:
-        """Return a subscription's invoices, the oldest first; None if the key may not read invoices."""
+    async def invoices(self, params: InvoiceListParams) -> list[Invoice] | None:
+        """Return the invoices that match a filter, the oldest first; None if the key may not read them."""
         try:
-            return (await self._list("/v1/invoices", Page[Invoice], {"subscription": subscription}))[::-1]
+            return (await self._list("/v1/invoices", Page[Invoice], params))[::-1]
         except _ForbiddenError:
             return None
+
+    async def with_all_lines(self, invoice: Invoice) -> Invoice:
+        """Return an invoice with all its lines. In a list it has only the first ones."""
+        if not invoice.lines.has_more:
+            return invoice
+        lines = await self._list(f"/v1/invoices/{invoice.id}/lines", Page[InvoiceLine], {})
+        return msgspec.structs.replace(invoice, lines=Page(lines, has_more=False))
+
+    async def event_name_of(self, price: str) -> str | None:
+        """Return the event name of a price's meter; empty without a meter, None without the permissions."""
+        try:
+            recurring = (await self._get(f"/v1/prices/{price}", Price, {})).recurring
+            if recurring is None or recurring.meter is None:
+                return ""
+            return (await self._get(f"/v1/billing/meters/{recurring.meter}", Meter, {})).event_name
+        except _ForbiddenError:
+            return None
+        except InvalidRequestError:  # the price of a single invoice item may be gone
+            return ""
 
     async def phase_items(self, schedule: str, start_s: int) -> list[SubscriptionItem]:
         """Return the items of the phase that begins at a time, with the phase as their period.

@@ -6,11 +6,16 @@ https://docs.stripe.com/api/checkout/sessions/object.
 
 from __future__ import annotations
 
+from decimal import Decimal
 from typing import Any, Final
 
 import msgspec
 
 FAILED_REFUND: Final = ("failed", "canceled")  # the statuses of a refund that has paid nothing back
+STOPPED: Final = (
+    "unpaid",
+    "canceled",
+)  # the statuses of a subscription whose invoices Stripe retries no more
 RECHARGE_KEY: Final = "tallymark_recharge"  # in a payment's metadata
 _CLOSED: Final = frozenset({"won", "lost", "warning_closed", "prevented"})  # states of a dispute
 
@@ -27,6 +32,13 @@ class Recurring(msgspec.Struct, frozen=True):
 
     interval: str
     usage_type: str
+    meter: str | None = None  # its id
+
+
+class Meter(msgspec.Struct, frozen=True):
+    """A billing meter."""
+
+    event_name: str
 
 
 class Price(msgspec.Struct, frozen=True):
@@ -95,21 +107,62 @@ class LinePeriod(msgspec.Struct, frozen=True):
     end: int
 
 
+class PriceDetails(msgspec.Struct, frozen=True):
+    """The price of a line."""
+
+    price: str
+
+
+class Pricing(msgspec.Struct, frozen=True):
+    """How a line is priced."""
+
+    price_details: PriceDetails | None = None
+
+
 class InvoiceLine(msgspec.Struct, frozen=True):
     """A line of an invoice. A negative amount is a credit."""
 
     amount: int
     period: LinePeriod
-    pricing: dict[str, Any] | None = None
+    pricing: Pricing | None = None
+    id: str = ""
+    quantity: int | None = None  # without its decimals
+    quantity_decimal: Decimal | None = None
 
     @property
-    def price(self) -> object:
-        """What tells the line's price from other prices."""
-        return self.pricing and self.pricing.get("price_details")
+    def price(self) -> str | None:
+        """The id of the line's price."""
+        return self.pricing.price_details.price if self.pricing and self.pricing.price_details else None
+
+    @property
+    def units(self) -> Decimal:
+        """The exact quantity."""
+        exact = self.quantity_decimal
+        return exact if exact is not None and exact.is_finite() else Decimal(self.quantity or 0)
+
+
+class SubscriptionDetails(msgspec.Struct, frozen=True):
+    """The subscription that has made an invoice."""
+
+    subscription: str
+
+
+class InvoiceParent(msgspec.Struct, frozen=True):
+    """What has made an invoice."""
+
+    subscription_details: SubscriptionDetails | None = None
+
+
+class StatusTransitions(msgspec.Struct, frozen=True):
+    """When an invoice got its statuses."""
+
+    marked_uncollectible_at: int | None = None
+    voided_at: int | None = None
+    paid_at: int | None = None
 
 
 class Invoice(msgspec.Struct, frozen=True):
-    """An invoice of a subscription."""
+    """An invoice."""
 
     id: str
     created: int
@@ -117,6 +170,21 @@ class Invoice(msgspec.Struct, frozen=True):
     status: str | None = None
     billing_reason: str | None = None
     lines: Page[InvoiceLine] = Page([], has_more=False)  # the first ones
+    customer: str | None = None
+    parent: InvoiceParent | None = None
+    status_transitions: StatusTransitions = StatusTransitions()
+    automatically_finalizes_at: int | None = None  # of a draft; None: it stays one until somebody acts
+
+    @property
+    def subscription(self) -> str | None:
+        """The id of its subscription, if it has one."""
+        details = self.parent.subscription_details if self.parent else None
+        return details.subscription if details else None
+
+    @property
+    def given_up_s(self) -> int | None:
+        """When it was first marked uncollectible, or voided."""
+        return self.status_transitions.marked_uncollectible_at or self.status_transitions.voided_at
 
     @property
     def start_s(self) -> int:

@@ -33,8 +33,9 @@ from tallymark_api.stripe.payers import Links
 from tallymark_api.stripe.payments import Payments
 from tallymark_api.stripe.recharges import Recharges
 from tallymark_api.stripe.records import COMPARISON, DAY_S, Mismatch, MismatchError, Progress, Report
-from tallymark_api.stripe.signals import CHECKOUT, CUSTOMER, INVOICE, PAYMENT, RECHARGE, Subject
+from tallymark_api.stripe.signals import CHECKOUT, CUSTOMER, DEBTOR, INVOICE, PAYMENT, RECHARGE, Subject
 from tallymark_api.stripe.terms import SOURCE
+from tallymark_api.stripe.unpaid_invoices import UnpaidInvoices
 from tallymark_protocol.errors import (
     AlreadyExistsError,
     InvalidRequestError,
@@ -128,6 +129,7 @@ class Owner:
         self._payments = Payments(
             client, reader, feed, self._packs, self._disputes, notices, coordinator, check
         )
+        self._unpaid = UnpaidInvoices(client, reader, links, coordinator, now_s, check)
         self._is_open = False
         self._following = asyncio.Lock()  # held from a read of events to their effect
         self._compared_prices: dict[str, str] | None = None  # the plans' prices at the last comparison
@@ -182,7 +184,7 @@ class Owner:
     async def _publish(self) -> None:
         async with self._publishing:
             found = [one for subject in sorted(self._mismatches) for one in self._mismatches[subject]]
-            found = [_NO_EVENTS, *found] if self._feed.is_forbidden else found
+            found = [_NO_EVENTS] * self._feed.is_forbidden + self._unpaid.listed() + found
             found += self._disputes.listed() + self._notices.listed()
             error = next(iter(self._errors.values()), "")
             report = Report(self._compared_ns, error, len(found), found[: limits.STRIPE_MISMATCHES_MAX])
@@ -237,6 +239,7 @@ class Owner:
             if not self._is_open:
                 for part in (self._feed, self._notices, self._directory, self._links, self._disputes):
                     await part.open()
+                await self._unpaid.open()
                 await self._payments.open(self._feed.unread_s)
                 self._is_open = True
             feed, waiting = self._feed, {records.subject_in(one.key): one for one in signals}
@@ -265,6 +268,7 @@ class Owner:
         await self._links.forget_erased()
         await self._notices.prune()
         await self._disputes.prune()
+        self._feed.due |= {Subject(DEBTOR, one): None for one in self._unpaid.due()}
         has_compared = self._compared_prices is not None
         has_new_prices = has_compared and self._compared_prices != self._directory.prices()
         for subject, found in list(self._mismatches.items()):
@@ -292,6 +296,10 @@ class Owner:
             elif subject.kind == INVOICE:
                 if any(map(self._links.lapses, self._links.accounts_of(subject.id))):
                     self._feed.due[Subject(CUSTOMER, subject.id)] = None
+                if subject.id in self._unpaid:
+                    await self._compare_debtor(subject.id)
+            elif subject.kind == DEBTOR:
+                await self._compare_debtor(subject.id)
             elif subject.kind == CHECKOUT:
                 await self._settle(subject, partial(self._fetch_checkout, subject.id))
             elif subject.kind == RECHARGE:
@@ -329,6 +337,9 @@ class Owner:
 
     async def _compare_payment(self, payment: str) -> None:
         await self._settle(Subject(PAYMENT, payment), partial(self._payments.compare, payment))
+
+    async def _compare_debtor(self, customer: str) -> None:
+        await self._settle(Subject(DEBTOR, customer), partial(self._unpaid.compare, customer))
 
     # ------------------------------------------------------------ comparisons
 
@@ -407,6 +418,7 @@ class Owner:
                 )
                 self._note(Subject(_ACCOUNT, str(account)), [Mismatch("no_customer", text, "", account)])
         await self._in_batches(list(listed), partial(self._compare_customer, listed))
+        await self._in_batches(await self._unpaid.changed(listed), self._compare_debtor)
 
     async def _compare_customer(self, listed: Mapping[str, list[Subscription]], customer: str) -> None:
         await self._settle(Subject(CUSTOMER, customer), partial(self._customers.compare, customer, listed))

@@ -77,13 +77,15 @@ async def store_change(client: AsyncClient, feature: str, *events: Event) -> Non
 
 async def used_of(
     client: AsyncClient, account: int, credit: JoinCredit, joins: Sequence[JoinRecord], erased: Container[int]
-) -> int | None:
-    """Return the usage that a grant has covered, with that of the grants to which joins have moved it.
+) -> dict[tuple[int, int], int] | None:
+    """Return by account and offset the usage of a grant, and of the grants to which joins have moved it.
 
     None: an account of such a join was erased, and with it the ids that tell the moved grants.
     """
     balances = await balances_of(client, account, credit.feature)
-    used = sum(int128.from_bytes(one.used) for one in balances if one.offset == credit.offset)
+    used = {
+        (account, one.offset): int128.from_bytes(one.used) for one in balances if one.offset == credit.offset
+    }
     for join in joins:
         if join.account_id == account and credit in join.credits:
             if account in erased or join.into_id in erased:
@@ -94,7 +96,7 @@ async def used_of(
                     there = JoinCredit(credit.feature, moved.offset)
                     if (more := await used_of(client, holder, there, joins, erased)) is None:
                         return None
-                    used += more
+                    used |= more
     return used
 
 

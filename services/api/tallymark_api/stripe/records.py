@@ -14,12 +14,14 @@ stripe/reloaded/<number>          see `tallymark_runtime.catalogs.reloaded_custo
 stripe/purchases/<day>/<id>       `Purchase`, by the day and the id of its checkout; kept while the checkout
                                   can be granted
 stripe/disputes/<payment>         `DisputedPayment`; kept while a dispute is open, or recently lost
+stripe/unpaid/<digest>            `Debtor`, by a hash of the customer's id
 
 No record has an account's name, and the owner removes an erased account's `Payers` and `PackGrant`s.
 """
 
 from __future__ import annotations
 
+from decimal import Decimal
 from typing import Final, Literal
 
 import msgspec
@@ -40,6 +42,7 @@ NOTICES: Final = b"stripe/notices"
 LOOKUP_KEYS: Final = b"stripe/lookup_keys"
 PAYERS: Final = b"stripe/payers/"
 DISPUTES: Final = b"stripe/disputes/"
+UNPAID: Final = b"stripe/unpaid/"
 PAYER_SHELVES: Final = 256  # records
 DAY_S: Final = 86_400
 
@@ -222,6 +225,32 @@ class DisputedPayment(msgspec.Struct, frozen=True, array_like=True):
     def account_id(self) -> int | None:
         """The account that has bought credits with the payment."""
         return self.grants[0].account_id if self.grants else None
+
+
+class MeteredLine(msgspec.Struct, frozen=True, array_like=True):
+    """The usage of a meter that an invoice bills for `[start_s, end_s)`."""
+
+    event_name: str  # of the meter
+    start_s: int
+    end_s: int
+    quantity: Decimal  # as it was reported
+
+
+class UnpaidInvoice(msgspec.Struct, frozen=True, array_like=True):
+    """An invoice with usage that nobody pays, or that was paid long after it was given up."""
+
+    digest: bytes  # of its id
+    status: str
+    given_up_s: int | None  # as in `Invoice`
+    lines: list[MeteredLine]
+
+
+class Debtor(msgspec.Struct, frozen=True, array_like=True):
+    """A customer with unpaid invoices. It outlasts an erasure, so only a pending `draft` has Stripe's id."""
+
+    accounts: list[int] = []  # that the customer has had since the first of these invoices was unpaid
+    invoices: list[UnpaidInvoice] = []
+    draft: tuple[str, int] | None = None  # the customer's id, and when the usage of a draft becomes final
 
 
 def late_start(stripe_id: str, account: int, paid_ns: int) -> Mismatch:

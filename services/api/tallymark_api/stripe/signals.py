@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from tallymark_api.stripe.objects import FAILED_REFUND, RECHARGE_KEY, Event
+from tallymark_api.stripe.objects import FAILED_REFUND, RECHARGE_KEY, STOPPED, Event
 from tallymark_protocol.errors import InvalidRequestError
 
 CUSTOMER: Final = "customer"
@@ -18,6 +18,7 @@ CHECKOUT: Final = "checkout"
 PAYMENT: Final = "payment"  # whose refunds or disputes have changed
 RECHARGE: Final = "recharge"  # with the id of its payment
 INVOICE: Final = "invoice"  # that was paid, with the id of its customer
+DEBTOR: Final = "debtor"  # a customer that may have a further unpaid invoice
 SUBSCRIPTION_EVENTS: Final = tuple(
     f"customer.subscription.{one}" for one in ("created", "updated", "deleted")
 )
@@ -26,10 +27,12 @@ _RECHARGE_EVENTS: Final = tuple(
     f"payment_intent.{one}" for one in ("succeeded", "payment_failed", "canceled")
 )
 _REFUND_EVENTS: Final = ("charge.refunded", "refund.failed", "refund.updated")
+_GIVEN_UP_EVENTS: Final = ("invoice.voided", "invoice.marked_uncollectible")
 EVENT_TYPES: Final = (
     *SUBSCRIPTION_EVENTS,
     *(f"subscription_schedule.{one}" for one in ("updated", "released")),
     "invoice.paid",
+    *_GIVEN_UP_EVENTS,
     *_CHECKOUT_EVENTS,
     *_RECHARGE_EVENTS,
     *_REFUND_EVENTS,
@@ -74,7 +77,10 @@ def subjects_of(event: Event) -> list[Subject]:
     field = event.data.object.get
     named: list[tuple[str, object]] = []
     if event.type.startswith(("customer.subscription.", "subscription_schedule.")):
-        named = [(CUSTOMER, field("customer"))]
+        is_stopped = event.type in SUBSCRIPTION_EVENTS and field("status") in STOPPED
+        named = [(CUSTOMER, field("customer")), (DEBTOR, is_stopped and field("customer"))]
+    elif event.type in _GIVEN_UP_EVENTS:
+        named = [(DEBTOR, field("customer"))]
     elif event.type == "invoice.paid":
         named = [(INVOICE, field("customer"))]
     elif event.type in _CHECKOUT_EVENTS:

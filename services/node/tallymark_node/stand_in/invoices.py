@@ -25,10 +25,10 @@ from tallymark_node.stand_in.objects import Object, Objects, listed
 from tallymark_node.stand_in.prices import is_metered
 from tallymark_node.stand_in.prorations import cost_of
 
-# By the `behavior` of a paused collection: an invoice's status, and the type of its event.
+# By the `behavior` of a paused collection: an invoice's status, the type of its event, and its time's field.
 _UNCOLLECTED: Final = {
-    "void": ("void", "invoice.voided"),
-    "mark_uncollectible": ("uncollectible", "invoice.marked_uncollectible"),
+    "void": ("void", "invoice.voided", "voided_at"),
+    "mark_uncollectible": ("uncollectible", "invoice.marked_uncollectible", "marked_uncollectible_at"),
 }
 
 
@@ -114,7 +114,9 @@ class Invoices:
             period_end=self._stored.time_s,
             automatically_finalizes_at=None,
             status="draft",
-            status_transitions={"finalized_at": None, "paid_at": None},
+            status_transitions=dict.fromkeys(
+                ("finalized_at", "marked_uncollectible_at", "paid_at", "voided_at")
+            ),
             attempt_count=0,
             next_payment_attempt=None,
             total=0,
@@ -156,10 +158,14 @@ class Invoices:
 
     def give_up(self, invoice: Object, how: Literal["void", "mark_uncollectible"]) -> None:
         """Void an open invoice, or write it off."""
-        status, kind = _UNCOLLECTED[how]
-        invoice |= {"status": status, "next_payment_attempt": None}
-        self._stored.emit(kind, invoice)
+        self._leave_uncollected(invoice, how)
         self._on_attempt(invoice)
+
+    def _leave_uncollected(self, invoice: Object, how: str) -> None:
+        status, kind, time_field = _UNCOLLECTED[how]
+        invoice |= {"status": status, "next_payment_attempt": None}
+        invoice["status_transitions"][time_field] = self._stored.time_s
+        self._stored.emit(kind, invoice)
 
     def subscription_of(self, invoice: Object) -> Object:
         """Return an invoice's subscription."""
@@ -193,8 +199,7 @@ class Invoices:
             return
         self._finalise(invoice)
         if behavior:
-            invoice["status"], kind = _UNCOLLECTED[behavior]
-            self._stored.emit(kind, invoice)
+            self._leave_uncollected(invoice, behavior)
         else:
             self._collect(invoice)
 

@@ -62,7 +62,7 @@ async def test_a_dispute_is_listed_while_it_is_open_and_takes_the_credits_when_i
     await site.client.advance_clock(days=400)
     account = await site.client.account_number("acme")
     (found,) = await disputed_credits(site.client, site.coordinator)
-    assert found == (account, "phone", found.changed_ns, False, 1_000, 105)
+    assert found[:6] == (account, "phone", found.changed_ns, False, 1_000, 105)
     assert at("05-20").timestamp() <= found.changed_ns // 10**9 < at("05-20 00:10").timestamp()
     await site.client.advance_clock(days=31)
     assert (await site.compare(), await disputed(site)) == ([], [])

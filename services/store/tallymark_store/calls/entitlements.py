@@ -349,7 +349,7 @@ class EntitlementCalls:
 
     async def _list_unpaid(self, partition: Partition, call: UnpaidList) -> UnpaidPage:
         feature_index, ended, now_ns = await self._load_months(partition, call)
-        page = unpaid_page(ended, feature_index, call.period, now_ns, call.cursor)
+        page = unpaid_page(ended, partition.judged.erased, feature_index, call.period, now_ns, call.cursor)
         check_feature_months_kept(partition, None, feature_index, call.period, now_ns)
         return UnpaidPage(records_with_names(partition.judged.names, page.rows), page.cursor)
 

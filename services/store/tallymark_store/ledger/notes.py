@@ -124,6 +124,18 @@ class ChangeToForward(_Note, frozen=True, tag="to_forward"):
     event: int  # the offset of the change
 
 
+class AmountAfterMove(_Note, frozen=True, tag="after_move"):
+    """The amount in a `ChangeToForward`. No draw depends on it, but it tells what a refund has paid back.
+
+    A revision of that amount adds another note with the same `event`, which takes the first one's place.
+    """
+
+    grant: int  # the offset of the event that created the grant
+    event: int  # the offset of the change
+    since_ns: int
+    amount: int
+
+
 class AmountForwarded(_Note, frozen=True, tag="forwarded"):
     """A grant has got a new amount from the grant whose credits it has received.
 
@@ -133,14 +145,6 @@ class AmountForwarded(_Note, frozen=True, tag="forwarded"):
     grant: int  # the offset of the event that created the grant
     event: int  # the offset of the change
     former_count: int  # the number of the grant's `FormerTerms`, including those that this change has ended
-
-
-class AmountAfterMove(_Note, frozen=True, tag="after_move"):
-    """The amount of a `ChangeToForward`. The roll-forward needs it if it is below the grant's own usage."""
-
-    grant: int  # the offset of the event that created the grant
-    since_ns: int
-    amount: int
 
 
 class AccountSettled(_Note, frozen=True, tag="account_settled"):
@@ -341,6 +345,10 @@ class Notes:
     def backdated_amounts(self, account: int, feature_index: int) -> dict[int, AmountBackdated]:
         """Return a chain's backdated amounts as last revised, by the offsets of their changes, in order."""
         return {one.event: one for one in self.of(account, feature_index, AmountBackdated)}
+
+    def amounts_after_moves(self, account: int, feature_index: int) -> dict[int, AmountAfterMove]:
+        """Return the same for the amounts that moved grants were given."""
+        return {one.event: one for one in self.of(account, feature_index, AmountAfterMove)}
 
     def commit(self, end_offset: int) -> None:
         """Trim the undo log below `end_offset`, and free the dropped notes once there are many."""

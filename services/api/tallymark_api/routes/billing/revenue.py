@@ -18,6 +18,8 @@ from tallymark.cluster.senders import Sender
 from tallymark_api import limits
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_api.routes.allowances.features import decimals_of
+from tallymark_api.stripe.refunded_credits import Refunds
+from tallymark_api.stripe.unpaid_usage import UnpaidUsage
 from tallymark_documents import values
 from tallymark_documents.fields.kinds import interval
 from tallymark_documents.periods import RangeParams, period_of
@@ -82,6 +84,7 @@ class _Check:
         self._found = RevenueDocument(
             period=interval(self._period), unpaid=[], unchecked=[], unrated=[], leaks=[], unanswered=[]
         )
+        self._refunds: dict[str, Refunds] = {}  # by feature
 
     async def run(self) -> RevenueDocument:
         features, plans = await self._client.features.list(), await self._client.plans.list()
@@ -98,11 +101,17 @@ class _Check:
                 self._found.leaks.extend(
                     missing_senders(features, plans, {one.metric_code for one in senders})
                 )
+            invoices = UnpaidUsage(self._client, self._period)
+            with self._reading("the unpaid invoices"):
+                await self._read_invoices(invoices, [one for one in senders if one.kind == "stripe"])
             for sender in senders:
                 with self._reading(f"the sender {sender.id}"):
-                    await self._add_sender(sender)
+                    await self._add_sender(sender, invoices)
         with self._reading("the disputes"):
             await self._add_disputes()
+        for code, refunds in self._refunds.items():
+            with self._reading(f"the feature {code}"):
+                await self._add_refunds(code, refunds)
         self._found.unpaid.sort(key=lambda one: (one.feature or one.metric, list(TITLES).index(one.cause)))
         return self._found
 
@@ -115,7 +124,7 @@ class _Check:
 
     async def _add_feature(self, code: str) -> None:
         amounts: dict[Cause, dict[str, int]] = {cause: {} for cause in _LEDGER_CAUSES}
-        client, requests = self._client, 0
+        client, requests, refunds = self._client, 0, Refunds()
         partitions = await internal.partitions(client, None, None)
         for partition in partitions:
             cursor = 0
@@ -123,12 +132,16 @@ class _Check:
                 asked = UnpaidList(partition, code, self._spec, cursor)
                 page = await internal.call_new(client, asked, UnpaidPage, None)
                 for row in page.rows:
+                    name = row.account or str(row.account_id)
                     requests += row.unchecked_takes
+                    for one in row.refunded:
+                        refunds.add(name, row.account_id, one)
                     for cause in _LEDGER_CAUSES:
                         if amount := wide(getattr(row, cause)):
-                            amounts[cause][row.account or str(row.account_id)] = amount
+                            amounts[cause][name] = amount
                 cursor = page.cursor
         await internal.check_unmoved(client, partitions, None, None)
+        self._refunds[code] = refunds
         decimals = await decimals_of(self._context, code)
         unchecked = self._row("unchecked", code, amounts.pop("unchecked"), decimals)
         if requests:
@@ -168,7 +181,17 @@ class _Check:
                 if earlier.version in held:
                     leaks.extend(version_leaks(earlier, plan, features))
 
-    async def _add_sender(self, sender: Sender) -> None:
+    async def _read_invoices(self, invoices: UnpaidUsage, senders: list[Sender]) -> None:
+        if self._context.stripe is None or not senders:
+            return
+        debtors, gaps = await self._context.stripe.debtors()
+        self._found.unanswered.extend(f"the unpaid invoices: {text}" for text in gaps)
+        for sender in senders:
+            if (report_log := await self._context.metrics.lookup(sender.ledger_code)) is not None:
+                invoices.add_sender(sender, report_log.places or 0)
+        await invoices.add(debtors)
+
+    async def _add_sender(self, sender: Sender, invoices: UnpaidUsage) -> None:
         self._found.leaks.extend(sender_leaks(sender.id, kind=sender.kind, late=sender.late))
         code = reported_metric(sender.metric_code)
         feature = MetricKind.OVERAGE.name_in(code) if kind_of(code) is MetricKind.OVERAGE else None
@@ -189,26 +212,51 @@ class _Check:
         )
         if (schema := await self._context.metrics.lookup(sender.uninvoiced_code)) is not None:
             totals = self._client.list_totals(schema.code, self._period, alone=True)
-            amounts = {one.account: one.value.sum async for one in totals if one.value.sum}
+            paid = invoices.paid_after_all[sender.id]
+            amounts = {
+                one.account: rest async for one in totals if (rest := one.value.sum - paid[one.account_id])
+            }
             add(self._row("uninvoiced", feature, amounts, schema.places))
+        if unpaid := +invoices.unpaid[sender.id]:
+            named = {account for account, _ in unpaid.most_common(self._accounts_max)}
+            amounts = {
+                await self._name_of(account, feature) if account in named else str(account): amount
+                for account, amount in unpaid.items()
+            }
+            add(self._row("unpaid_invoices", feature, amounts, invoices.places[sender.id]))
+
+    async def _name_of(self, account: int | None, feature: str | None) -> str:
+        if account is None:
+            return "(no account)"
+        if feature is None:
+            return (await self._client.bill(account)).account
+        (month,) = await self._client.feature_usage(account, feature, "current")
+        return month.account
 
     async def _add_disputes(self) -> None:
         used: dict[str, Counter[str]] = {}  # by feature and account
         for one in await self._context.stripe.disputed_credits() if self._context.stripe else ():
+            if one.feature in self._refunds:
+                self._refunds[one.feature].leave_out(one)
             if not (one.is_open or self._period.start_ns <= one.changed_ns < self._period.end_ns):
                 continue
             if one.used is None:
                 self._found.unanswered.append(
                     f"disputed credits of {one.feature}: a join moved them, and an account was erased"
                 )
-            elif one.used and one.account_id is None:
-                used.setdefault(one.feature, Counter())["(erased)"] += one.used
-            elif one.used and one.account_id is not None:
-                (month,) = await self._client.feature_usage(one.account_id, one.feature, "current")
-                used.setdefault(one.feature, Counter())[month.account] += one.used  # by its name
+            elif one.disputed:
+                name = (
+                    "(erased)" if one.account_id is None else await self._name_of(one.account_id, one.feature)
+                )
+                used.setdefault(one.feature, Counter())[name] += one.disputed
         for code, amounts in used.items():
             decimals = await decimals_of(self._context, code)
             self._found.unpaid.append(self._row("disputed_credits", code, amounts, decimals))
+
+    async def _add_refunds(self, code: str, refunds: Refunds) -> None:
+        if amounts := refunds.by_account(self._period):
+            decimals = await decimals_of(self._context, code)
+            self._found.unpaid.append(self._row("refunded_credits", code, amounts, decimals))
 
     def _row(
         self, cause: Cause, feature: str | None, amounts: Mapping[str, int], decimals: int | None

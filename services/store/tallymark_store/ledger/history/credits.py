@@ -16,7 +16,7 @@ from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.history.queued_replay import QueuedReplayer
-from tallymark_store.ledger.notes import AccountSettled, AmountAfterMove
+from tallymark_store.ledger.notes import AccountSettled
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.debt import ONE_TIME, WRITE_OFF
 from tallymark_store.ledger.recount.ended_months import EndedMonths
@@ -94,7 +94,7 @@ class _CreditReplayer(QueuedReplayer):
         self._names, self._stops = names, sorted(starts.items(), reverse=True)
         self._marks, self._payments = ledger.marks.of(grants.account), ledger.payments.of(grants.account)
         self._returns = ledger.payments.returns(grants.account)
-        self._chosen = ledger.notes.of(*chain, AmountAfterMove)
+        self._chosen = ledger.notes.amounts_after_moves(*chain).values()
         self._deleted_ns = deleted_ns
         self._settled_ns = min(
             [deleted_ns, *(one.time_ns for one in ledger.notes.of(*chain, AccountSettled))]

@@ -15,9 +15,11 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.messages import UnpaidPage, UnpaidRow
 from tallymark_protocol.periods.boundaries import Period, PeriodSpec
 from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.fold.erased_accounts import Erased
 from tallymark_store.ledger.notes import UncheckedTakes
 from tallymark_store.ledger.reads.debts import debtors, open_debt
 from tallymark_store.ledger.reads.monthly_usage import accounts_per_page, month_start_range
+from tallymark_store.ledger.reads.refunded_credits import refunded_accounts, refunded_credits
 from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
 from tallymark_store.ledger.recount.replay import interval_usages_of
 from tallymark_store.ledger.recount.replay_state import has_trial
@@ -26,7 +28,7 @@ _PAGE_ACCOUNTS_MAX: Final = 32  # each may need replays
 
 
 def unpaid_page(
-    ended: EndedMonths, feature_index: int, spec: PeriodSpec, now_ns: int, cursor: int
+    ended: EndedMonths, erased: Erased, feature_index: int, spec: PeriodSpec, now_ns: int, cursor: int
 ) -> UnpaidPage:
     """Return a page of the accounts with unpaid usage in the billing months that `spec` selects.
 
@@ -34,13 +36,13 @@ def unpaid_page(
     """
     starts = month_start_range(ended.ledger, feature_index, spec, now_ns)
     count, shed_months = min(accounts_per_page(starts), _PAGE_ACCOUNTS_MAX), ended.shed_months(starts)
-    accounts = _candidates(ended, feature_index, shed_months, cursor, count + 1)
-    rows = (_row(ended, one, feature_index, shed_months, spec, now_ns) for one in accounts[:count])
+    accounts = _candidates(ended, erased, feature_index, shed_months, cursor, count + 1)
+    rows = (_row(ended, erased, one, feature_index, shed_months, spec, now_ns) for one in accounts[:count])
     return UnpaidPage([row for row in rows if row], accounts[count] if len(accounts) > count else -1)
 
 
 def _candidates(
-    ended: EndedMonths, feature_index: int, shed_months: list[int], first: int, count: int
+    ended: EndedMonths, erased: Erased, feature_index: int, shed_months: list[int], first: int, count: int
 ) -> list[int]:
     """Return the first `count` accounts from `first` on that may have unpaid usage."""
     ledger = ended.ledger
@@ -51,6 +53,7 @@ def _candidates(
         *sorted_distinct(over[over >= np.uint64(first)])[:count].tolist(),
         *islice(ended.accounts(shed_months, first - 1), count),
         *debtors(ledger, feature_index, first - 1, count),
+        *islice(refunded_accounts(ledger, erased, feature_index, first), count),
         *heapq.nsmallest(count, filter(first.__le__, ledger.notes.unchecked_accounts)),
     }
     return sorted(found)[:count]
@@ -58,6 +61,7 @@ def _candidates(
 
 def _row(
     ended: EndedMonths,
+    erased: Erased,
     account: int,
     feature_index: int,
     shed_months: list[int],
@@ -85,7 +89,8 @@ def _row(
         if is_selected(one.first_ns)
     ]
     debt = open_debt(ledger, account, feature_index, now_ns)
-    if not (in_trial or forgiven or debt or unchecked):
+    refunded = refunded_credits(ledger, erased, account, feature_index)
+    if not (in_trial or forgiven or debt or unchecked or refunded):
         return None
     return UnpaidRow(
         account,
@@ -94,6 +99,7 @@ def _row(
         open_debt=int128.to_bytes(debt),
         unchecked=int128.to_bytes(sum(one.cost for one in unchecked)),
         unchecked_takes=sum(one.takes for one in unchecked),
+        refunded=refunded,
     )
 
 

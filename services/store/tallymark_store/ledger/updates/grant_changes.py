@@ -268,9 +268,8 @@ def _apply_change(
         _backdate_amount(ledger, row, terms.starts_ns, terms.amount, offset, append_ns, position=position)
     if forwards and (terms.changes_credits or terms.revises >= 0) and was_moved_by_join(ledger, row):
         ledger.notes.add(ChangeToForward(offset, account, feature_index, made, offset + position))
-        if terms.amount is not None and version >= V15_ROLL_FORWARDS:
-            since_ns = append_ns if terms.starts_ns is None else min(terms.starts_ns, append_ns)
-            ledger.notes.add(AmountAfterMove(offset, account, feature_index, made, since_ns, terms.amount))
+        if version >= V15_ROLL_FORWARDS:
+            _note_amount_after_move(ledger, row, terms, offset, append_ns, position=position)
         terms = terms._replace(amount=None)
     if terms.is_marked:
         ledger.marks.add(account, MarkChange(made, append_ns, terms.is_paid, terms.label), offset)
@@ -314,6 +313,18 @@ def was_moved_by_join(ledger: LedgerState, row: int) -> bool:
     grant = ledger.tables.grants[row]
     moved = ledger.notes.of(int(grant["account"]), int(grant["feature"]), GrantMoved)
     return any(one.grant == grant["offset"] for one in moved)
+
+
+def _note_amount_after_move(
+    ledger: LedgerState, row: int, terms: Terms, offset: int, append_ns: int, *, position: int
+) -> None:
+    grant = ledger.tables.grants[row]
+    chain, made = (int(grant["account"]), int(grant["feature"])), int(grant["offset"])
+    if terms.amount is not None:
+        since_ns = append_ns if terms.starts_ns is None else min(terms.starts_ns, append_ns)
+        ledger.notes.add(AmountAfterMove(offset, *chain, made, offset + position, since_ns, terms.amount))
+    elif (note := ledger.notes.amounts_after_moves(*chain).get(terms.revises)) and note.grant == made:
+        ledger.notes.add(replace(note, offset=offset, amount=revised_amount(note.amount, terms.revised)))
 
 
 def _add_moved_note(ledger: LedgerState, row: int, offset: int) -> None:

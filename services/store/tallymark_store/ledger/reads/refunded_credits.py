@@ -1,0 +1,102 @@
+"""Reads the usage that paid credits have covered, and that their grants no longer pay for (ADR 64).
+
+Acme buys 1,000 and uses 900. The grant falls to 800 in March and to 500 in May, so March has paid back 100
+used credits, and May 300. Recount stale chains first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import pairwise
+
+import numpy as np
+
+from tallymark_protocol.arithmetic import int128
+from tallymark_protocol.definitions.features import UNLIMITED
+from tallymark_protocol.definitions.payments import Payment, hashed
+from tallymark_protocol.messages import RefundedCredits
+from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.fold.erased_accounts import Erased
+from tallymark_store.ledger.notes import FormerTerms, GrantMoved
+from tallymark_store.ledger.recount.account_grants import AccountGrants
+from tallymark_store.ledger.recount.debt import ONE_TIME
+from tallymark_store.ledger.recount.replay_state import ReplayGrant
+from tallymark_store.ledger.state import LedgerState
+from tallymark_store.ledger.storage.tables import read_int128
+
+_Amounts = list[tuple[int, int]]  # a grant's amounts, each after the instant of its start
+
+
+def refunded_accounts(ledger: LedgerState, erased: Erased, feature_index: int, first: int) -> Iterator[int]:
+    """Yield in order the accounts from `first` on that may have refunded credits."""
+    if not ledger.marks.accounts or not ledger.is_recounted(feature_index):
+        return
+    grants = ledger.tables.grants
+    is_chosen = (grants["feature"] == feature_index) & np.isin(grants["every"], [*ONE_TIME])
+    rows = grants[is_chosen & (grants["account"] >= np.uint64(first))]
+    is_lowered = (rows["amount"] != UNLIMITED) & (rows["used"][:, 0] > rows["amount"].astype(np.uint64))
+    erased_users = rows["account"][(erased.offsets_of(rows["account"]) >= 0) & (rows["used"][:, 0] > 0)]
+    lowered = set(rows["account"][is_lowered].tolist())
+    for account in sorted_distinct(rows["account"][is_lowered], erased_users).tolist():
+        if account in ledger.marks.accounts and (account in lowered or ledger.payments.returns(account)):
+            yield account
+
+
+def refunded_credits(
+    ledger: LedgerState, erased: Erased, account: int, feature_index: int
+) -> list[RefundedCredits]:
+    """Return the used credits of an account's paid grants that were paid back, at any time."""
+    paid, grants = set(ledger.marks.paid(account, ever=False)), ledger.tables.grants
+    if not paid or not ledger.is_recounted(feature_index):
+        return []
+    used = {
+        grants["offset"].item(row): read_int128(grants["used"][row])
+        for row in ledger.tables.chain(account, feature_index)
+        if grants["offset"].item(row) in paid and grants["every"].item(row) in ONE_TIME
+    }
+    payments, found = ledger.payments.of(account), []
+    for grant in AccountGrants(ledger, account, feature_index).all if any(used.values()) else ():
+        if not used.get(grant.offset):
+            continue
+        amounts = _amounts_of(ledger, account, feature_index, grant)
+        if erased.offset_of(account) >= 0:
+            amounts += _after_erasure(ledger, account, grant.offset, amounts)
+        payment = hashed(payments.get(grant.offset, Payment()).stripe_id or "")
+        found += [
+            RefundedCredits(grant.offset, time_ns, int128.to_bytes(part), payment)
+            for time_ns, part in _paid_back(amounts, used[grant.offset])
+            if time_ns >= ledger.terms_ns  # earlier, a join's move looks like a refund
+        ]
+    return found
+
+
+def _amounts_of(ledger: LedgerState, account: int, feature_index: int, grant: ReplayGrant) -> _Amounts:
+    """Return the amounts that a grant would have had if no join had moved its credits."""
+    notes, chain = ledger.notes, (account, feature_index)
+    ends = [0, *(until_ns for until_ns, _ in grant.terms)]
+    amounts = [(start_ns, one.amount) for start_ns, (_, one) in zip(ends, grant.terms, strict=False)]
+    moves = {one.offset for one in notes.of(*chain, GrantMoved) if one.grant == grant.offset}
+    former = (one for one in notes.of(*chain, FormerTerms) if one.grant == grant.offset)
+    if (moved_ns := next((one.until_ns for one in former if one.offset in moves), None)) is None:
+        return amounts
+    later = [one for one in notes.amounts_after_moves(*chain).values() if one.grant == grant.offset]
+    return [one for one in amounts if one[0] < moved_ns] + [(one.since_ns, one.amount) for one in later]
+
+
+def _after_erasure(ledger: LedgerState, account: int, grant: int, amounts: _Amounts) -> _Amounts:
+    """Return the amounts that an erased account's grant is paid for. Only its payment follows a refund."""
+    (_, bought), (_, last) = amounts[0], amounts[-1]
+    returns = ledger.payments.returns(account).get(grant, ())
+    parts = [(time_ns, one.paid_part(bought)) for time_ns, one in returns]
+    chosen = bought if any(part == last for _, part in parts) else last
+    return [] if UNLIMITED in {bought, last} else [(time_ns, min(part, chosen)) for time_ns, part in parts]
+
+
+def _paid_back(amounts: _Amounts, used: int) -> Iterator[tuple[int, int]]:
+    """Yield when a grant has lost used credits that it never got back, and how many."""
+    covered = [(time_ns, used if one == UNLIMITED else min(one, used)) for time_ns, one in amounts]
+    reached = covered[-1][1]
+    for (time_ns, _), (_, before) in pairwise(reversed(covered)):
+        if before > reached:
+            yield time_ns, before - reached
+            reached = before
