@@ -148,6 +148,8 @@ class JoinedReads:
             after=None,
             named=None,
             with_name=True,
+            is_among_others=question.account_id is None
+            or (bool(question.filters) and question.account_id != contribution.account_id),
         )
 
     async def _ask(self, question: StoreTotals) -> TotalsResult:

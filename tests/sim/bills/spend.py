@@ -105,7 +105,8 @@ class SpendCheck:
             try:
                 found = await self._check(query := self._with_split(query))
             except InvalidRequestError as error:
-                may_divide_days = query.filters or not (query.billed or period == Anchor().span(day))
+                is_whole = query.billed or period == Anchor().span(day)
+                may_divide_days = query.account is not None if query.filters else not is_whole
                 if error.code != ErrorCode.EVENTS_DROPPED or not (
                     self._has_erased(query) and may_divide_days
                 ):
@@ -153,6 +154,9 @@ class SpendCheck:
         for row in found.rows:
             span = row.period and (row.period.start, row.period.end)
             rows[key(row.group, span and span[0], span)] += row.used
+        if query.filters:  # which doesn't find an erased account's days that can't be split
+            for account in {one.group["account"] for one in costs if one.is_erased}:
+                expected[account] = min(expected[account], rows[account])
         if len({(*one.group.values(), one.period) for one in found.rows if one.used > 0}) < len(found.rows):
             raise SimulationError(f"BILL-8: {query} has an empty or a repeated row: {found.rows}")
         if rows != expected or found.used != expected.total():

@@ -147,6 +147,8 @@ class StoreTotals(NodeCall, frozen=True, tag="store_totals"):
     spans: list[int] | None = None
     unsealed: bool = False  # for one account's whole totals: include the corrections of sealed periods
     compared: Comparison | None = None  # with `top`; an older store ignores it: see `TotalsResult.compared`
+    # For one account: whether its total goes into a result about several, which its erasure must not refuse.
+    is_among_others: bool = False
 
     def has_many_rows(self) -> bool:
         """Return whether the call is about all accounts, groups, or a long series."""

@@ -49,7 +49,7 @@ from tallymark_protocol.messages import StoreBackup
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_protocol.values.account_names import partition_of_name
 from tallymark_protocol.values.identifiers import partition_of
-from tallymark_store.archive import merge_policy, retention, uploader
+from tallymark_store.archive import merge_policy, redaction, retention, uploader
 from tallymark_store.checkpoints import erasure_purge
 from tallymark_store.engine.ledger_keeper import LedgerKeeper
 from tallymark_store.fold import rules
@@ -362,9 +362,8 @@ async def test_queries_that_need_erased_content_are_refused(tmp_path: Path) -> N
         number = await fill(node, client, 2)
         await client.accounts.erase(NAME, wait=60)
         calls = [client.page_of_events(number, *ALWAYS), client.void(number, "calls", id="private-id-2")]
-        for account in (number, None):
-            calls.append(client.breakdown(account, "calls", RAGGED, group_by="user"))
-            calls.append(client.query(account, "calls", RAGGED, filters={"user": ["shared"]}))
+        calls.append(client.breakdown(number, "calls", RAGGED, group_by="user"))
+        calls.append(client.query(number, "calls", RAGGED, filters={"user": ["shared"]}))
         calls.append(client.query(number, "users", RAGGED))
         for call in calls:
             with pytest.raises(InvalidRequestError, match=f"account {number} was erased") as caught:
@@ -379,6 +378,46 @@ async def test_queries_that_need_erased_content_are_refused(tmp_path: Path) -> N
         assert row.group["user"] == "later"
         rows = await client.breakdown(number, "calls", DAYS, group_by="user")
         assert sorted(row.group["user"].split(".")[0] for row in rows) == ["shared", *["tallymark"] * 3]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_joined", [False, True])
+async def test_one_erasure_refuses_no_total_ranking_or_list_of_all_accounts(
+    tmp_path: Path, is_joined: bool
+) -> None:
+    async with dev.running(settings_of(tmp_path)) as node, AsyncClient([node.address]) as client:
+        await fill(node, client, 2)
+        shared = {"user": ["shared"]}
+        others = {
+            one.account: one.value.total
+            async for one in client.list_totals("calls", RAGGED, filters=shared)
+            if one.account != NAME
+        }
+        if is_joined:
+            await client.accounts.join(NAME, into="ann")
+        calls, users = [(await client.query(None, code, RAGGED)).total for code in ("calls", "users")]
+        await client.accounts.erase(NAME, wait=60)
+        listed = [one async for one in client.list_totals("calls", RAGGED, filters=shared)]
+        for found in (listed, await client.top_accounts("calls", RAGGED, filters=shared)):
+            assert {one.account: one.value.total for one in found} == others
+        assert (await client.query(None, "calls", RAGGED, filters=shared)).total == sum(others.values())
+        assert (await client.query("ann", "calls", RAGGED, filters=shared)).total == others["ann"]
+        rows = await client.breakdown(None, "calls", RAGGED, group_by="user")
+        assert sum(row.value.total for row in rows) == calls
+        assert {row.group["user"].split("-")[0] for row in rows} == {"shared", "public", "tallymark.erased"}
+        assert (await client.query(None, "users", RAGGED)).total == users
+
+
+async def test_a_query_of_all_accounts_waits_for_files_that_still_have_erased_values(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with dev.running(settings_of(tmp_path)) as node, AsyncClient([node.address]) as client:
+        await fill(node, client, 2)
+        with monkeypatch.context() as patch:
+            patch.setattr(redaction, "needs_redaction", lambda *_: False)
+            await client.accounts.erase(NAME, wait=60)
+            with pytest.raises(UnavailableError, match="is being erased"):
+                await client.breakdown(None, "calls", RAGGED, group_by="user", timeout=0.5)
 
 
 async def test_the_refusal_of_a_grouped_distinct_count_advises_a_query_that_works(tmp_path: Path) -> None:

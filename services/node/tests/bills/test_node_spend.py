@@ -228,6 +228,27 @@ async def test_usage_that_needs_erased_events_is_one_row(site):
 
 
 @pytest.mark.long
+async def test_one_erasure_refuses_no_filter_over_the_other_accounts(site):
+    """Only the erased account has used its model, so the totals no longer tell that usage's rate."""
+    await site.define()
+    await site.go_to(5, 10, 9)
+    await site.use("large", 2, account="stays", member="ann")
+    await site.use("small", 7, account="gone", member="bob")
+    await site.client.accounts.join("gone", into="stays", move_credits=False)
+    await site.go_to(5, 11, 9)
+    await site.use("small", 1, account="gone", member="bob")
+    await site.go_to(5, 15)
+    await site.client.accounts.erase("gone", wait=60)
+    for account in (None, "stays"):
+        for filters in ({"model": "large"}, {"member": "ann"}):
+            for options in ({}, {"billed": True}, {"period": (at(5, 10, 6), at(5, 11, 12))}):
+                assert await site.split("account", account=account, filters=filters, **options) == {
+                    "stays": 20
+                }
+    assert sum((await site.split("model", account=None)).values()) == 28
+
+
+@pytest.mark.long
 async def test_an_erased_account_keeps_its_cost_when_a_rate_is_dated_back(site):
     await site.define(models=["small", "large"])
     await site.go_to(5, 9)

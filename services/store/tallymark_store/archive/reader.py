@@ -392,7 +392,8 @@ class RowGroups:
             account = index.account_low[group : group + 1].view(np.int64)
         else:
             wanted.append("account")
-        return self.decoded(group, wanted).columns(wanted, uid, account)
+        columns = self.decoded(group, wanted).columns(wanted, uid, account)
+        return columns._replace(clean_below=self.file.listed.clean_below)
 
 
 def _build_file_index(footer: pq.FileMetaData, block_checksums: list[int]) -> FileIndex:

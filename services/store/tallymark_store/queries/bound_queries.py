@@ -165,6 +165,7 @@ class QueryBinder:
             rules=self.fold.rules,
             skipped=self.fold.corrections.excluded,
             erased=self.fold.erased,
+            is_among_others=query.request.is_among_others or query.request.account_id is None,
         )
 
     def event_time_bounds(self, slot: int) -> tuple[int, int]:

@@ -212,10 +212,14 @@ class _Query:
                 is_final = False
         if not is_final:
             return None
-        rows = ResultRows(self._call.asked, cells.bounds)
+        asked = self._call.asked
+        rows = ResultRows(asked, cells.bounds)
         rows.add_sums(cells.sums.rows, cells.ranges, split.groups.values)
         for one in remainders:
-            rows.add_remainder(one)
+            # A filter over other accounts doesn't find what an erasure has made unreadable.
+            account = int(one.month["account"])
+            if not asked.filters or account == asked.account_id or not split.is_erased(account):
+                rows.add_remainder(one)
         return rows.rows
 
     def _times_of(self, month: Rows) -> Period:

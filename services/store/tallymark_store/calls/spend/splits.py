@@ -206,6 +206,10 @@ class Split:
                 has_moved = self._sums.ranges_of(rows) != self._sums.ranges_of(counted)
                 self._sums.add(np.concatenate([counted[has_moved], rows[has_moved]]))
 
+    def is_erased(self, account: int) -> bool:
+        """Return whether an account was erased."""
+        return self._erased.offset_of(account) >= 0
+
     def lost_days(self) -> dict[int, list[Period]]:
         """Return the lost days by account."""
         found: dict[int, list[Period]] = {}

@@ -75,6 +75,7 @@ class Columns(NamedTuple):
     set_of: npt.NDArray[np.int32]  # each row's property set, an index into `set_bounds`; 0: none
     sets: ByteArray  # property sets, in the log's binary form
     set_bounds: IntArray  # the start and the end in `sets` of each property set
+    clean_below: int = 0  # as in the `ArchiveFile` that has the rows
 
     def native(self, sinces: IntArray) -> Structure:
         """Return the columns as the core's struct.

@@ -1,7 +1,8 @@
 """Handles the events of erased accounts in reads.
 
-Listings omit them, and queries for totals that need erased text are refused. An erased event keeps its time,
-its value and its declared dimension values, so most totals from raw events stay exact.
+Listings omit them. An erased event keeps its time, its value and its declared dimension values, so most
+totals from raw events stay exact. A total that needs erased text is refused for the erased account. Among
+several accounts, its events count as the archive has redacted them: no filter finds their replaced values.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from tallymark_store.fold.erased_accounts import Erased, erased_string
 from tallymark_store.queries.scan.archived_rows import Columns, IntArray
 
 _TAG_TEXT: Final = 1  # the type tag of a string value
+_FREE_VALUES: Final = "values of a dimension without declared values"
 
 
 def check_listable(erased: Erased, request: StoreEvents) -> None:
@@ -72,11 +74,13 @@ def check_log_not_erased(erased: Erased, account: int | None, first_offset: int)
             the two wouldn't match.
     """
     if first_offset < (erased.end - 1 if account is None else erased.offset_of(account)):
-        raise UnavailableError(
-            "an account is being erased, and this query needs raw events by a dimension without declared "
-            "values: try again "
-            "in a minute"
-        )
+        raise _being_erased(_FREE_VALUES)
+
+
+def _being_erased(what: str) -> UnavailableError:
+    return UnavailableError(
+        f"an account is being erased, and this query needs {what} of raw events: try again in a minute"
+    )
 
 
 def check_rows_not_erased(
@@ -88,6 +92,8 @@ def check_rows_not_erased(
     intervals: tuple[IntArray, IntArray],
     needs_free_values: bool,
     counts_distinct: bool,
+    is_among_others: bool,
+    log_start: int,
 ) -> None:
     """Refuse a scan that needs an erased field of an archived event.
 
@@ -100,9 +106,12 @@ def check_rows_not_erased(
         needs_free_values: whether the scan filters or groups by a dimension without declared values.
         counts_distinct: whether the metric counts distinct values, whose sets are kept only for whole billing
             periods.
+        is_among_others: whether the scan is for a result about several accounts.
+        log_start: the first offset that the scan reads from the log, where no event is redacted.
 
     Raises:
         InvalidRequestError: the scan needs an erased event's undeclared dimension value, or its string value.
+        UnavailableError: the same among several accounts, until all of the account's events are redacted.
     """
     if not needs_free_values and not (rows.kind == _TAG_TEXT).any():
         return
@@ -114,9 +123,13 @@ def check_rows_not_erased(
         is_needed &= accounts == np.uint64(account)
     if not needs_free_values:
         is_needed &= rows.kind == _TAG_TEXT
-    if is_needed.any():
-        first = int(np.broadcast_to(accounts, is_needed.shape)[is_needed][0])
-        what = "values of a dimension without declared values" if needs_free_values else "strings"
+    needed = np.broadcast_to(accounts, is_needed.shape)[is_needed]
+    what = _FREE_VALUES if needs_free_values else "strings"
+    if is_among_others:
+        if (erased.offsets_of(needed) >= min(rows.clean_below, log_start)).any():
+            raise _being_erased(what)
+    elif len(needed):
+        first = int(needed[0])
         kept = (
             "whole billing periods without filters and groups"
             if counts_distinct

@@ -107,6 +107,7 @@ class TotalsScan:
         rules: LogRules = FIRST,
         skipped: IntArray = NO_OFFSETS,
         erased: Erased = NOBODY,
+        is_among_others: bool = False,
         spans: IntArray = _NO_SPANS,
     ) -> None:
         """Prepare to scan the events below the offset `applied`.
@@ -127,6 +128,7 @@ class TotalsScan:
             rules: the log's rules, as of `applied`.
             skipped: sorted offsets of events that don't count.
             erased: the erased accounts, as of `applied`.
+            is_among_others: whether the scan is for a result about several accounts; see `erased_events`.
             spans: `layouts.ScanSpan` rows, for a scan over all accounts. If given, only events in these spans
                 count, and `intervals` have to cover them.
         """
@@ -158,8 +160,9 @@ class TotalsScan:
         self._check_erased: Callable[[Columns], None] | None = None
         if erased.end:
             is_free = any(metric.dimensions[index].any_value for index in (*dict(filters), *group_by))
-            if is_free and len(rows.base_offset):
-                erased_events.check_log_not_erased(erased, account, int(rows.base_offset[0]))
+            log_start = int(rows.base_offset[0]) if len(rows.base_offset) else applied
+            if is_free:
+                erased_events.check_log_not_erased(erased, account, log_start)
             bounds = self._starts, self._ends  # with `self`, the function would form a reference cycle
             self._check_erased = lambda found: erased_events.check_rows_not_erased(
                 erased,
@@ -169,6 +172,8 @@ class TotalsScan:
                 intervals=bounds,
                 needs_free_values=is_free,
                 counts_distinct=metric.aggregation.counts_distinct,
+                is_among_others=is_among_others,
+                log_start=log_start,
             )
         self._code = np.frombuffer(metric.code.encode(), np.uint8)
         self._tables = DimensionTables(metric, filters, group_by)
