@@ -378,15 +378,16 @@ class Customers:
         """
         assert terms.subscription is not None, "only a subscription at Stripe is reset"
         plans, subscription = self._directory.by_code.values(), terms.subscription
-        if not any(one.rollover for plan in plans for one in plan.features.values()):
-            return True
-        if (invoices := await self._reader.invoices({"subscription": subscription.id})) is None:
+        if (invoices := await self._reader.invoices({"subscription": subscription.id})) is not None:
+            whole = [await self._reader.with_all_lines(one) for one in invoices]
+            return not stays_paid(whole, subscription.billing_cycle_anchor)
+        if any(one.rollover for plan in plans for one in plan.features.values()):
             text = (
                 "the key may not read invoices, so a rollover leaves out the unused time at a reset of the "
                 "anchor, even if that time wasn't credited: give stripe_key the permission to read invoices"
             )
             await self._notices.add(Mismatch("refused", text, subscription.customer, account))
-        return invoices is None or not stays_paid(invoices, subscription.billing_cycle_anchor)
+        return True
 
     async def _subscribe(
         self, account: int, step: Step, when_ns: int | None, first_month: FirstMonth | None

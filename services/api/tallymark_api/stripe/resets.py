@@ -16,7 +16,7 @@ def stays_paid(invoices: Sequence[Invoice], reset_s: int) -> bool:
 
     That is so if the reset has brought no credit, and some price's latest line for that time is a paid
     charge. An earlier change of price leaves a credit for the old price and a charge for the new one. A pause
-    leaves only credits, and a metered or a free price no charge.
+    leaves only credits, and a metered or a free price no charge. The invoices must have all their lines.
     """
     lines = [
         (line, invoice.status == "paid")
@@ -25,8 +25,7 @@ def stays_paid(invoices: Sequence[Invoice], reset_s: int) -> bool:
         if line.period.start <= reset_s < line.period.end
     ]
     credited = [line for line, _ in lines if line.amount < 0]
-    is_unknown = any(one.lines.has_more for one in invoices if one.created >= reset_s)
-    if is_unknown or any(one.period.start == reset_s for one in credited):
+    if any(one.period.start == reset_s for one in credited):
         return False
     return any(
         is_paid

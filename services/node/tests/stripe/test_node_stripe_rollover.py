@@ -112,6 +112,39 @@ async def test_a_reset_without_a_credit_carries_the_whole_month(site, before, pr
         assert await site.left() == 1_000 + carried
 
 
+@pytest.mark.parametrize("kept_by", ["override", "version"])
+async def test_a_reset_without_a_credit_carries_a_rollover_that_no_present_plan_has(site, kept_by):
+    plain = {"api": Allowance(1_000)}
+    await site.client.plans.update(Plan("saver", plain, stripe_prices=["price_saver"]))
+    await create_plan(site, None)
+    without = Plan("rolling", plain, stripe_prices=[*ROLLING])
+    if kept_by == "override":
+        await site.client.plans.update(without)
+    made = await site.subscribe(ROLLING)
+    if kept_by == "version":
+        await site.client.plans.update(without)
+    else:
+        overrides = {"api": Allowance(1_000, rollover=Rollover(months=2))}
+        await site.client.change_subscription("acme", "rolling", overrides=overrides, when="now")
+    await site.use(100)
+    await site.move("03-26 02:00")
+    site.stripe.update(made, restarts=True, prorates=False)
+    assert (await site.deliver(), await site.left()) == ([], 1_900)
+
+
+async def test_a_reset_without_a_credit_is_read_from_an_invoice_of_many_lines(site):
+    await create_plan(site, None)
+    made = await site.subscribe(ROLLING)
+    await site.use(100)
+    for minute in range(1, 7):
+        await site.move(f"03-12 09:0{minute}")
+        site.stripe.update(made, {"price_rolling": 1 + minute % 2})
+    await site.move("03-26 02:00")
+    site.stripe.update(made, restarts=True, prorates=False)
+    assert len(site.stripe.invoices.of(made["customer"])[-1]["lines"]["data"]) > 10
+    assert (await site.deliver(), await site.left()) == ([], 1_900)
+
+
 async def test_a_reset_counts_as_credited_and_is_listed_if_the_key_may_not_read_invoices(site):
     site.stand_in.api.forbidden = ("/v1/invoices",)
     await create_plan(site)
