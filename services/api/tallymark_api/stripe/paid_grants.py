@@ -8,9 +8,16 @@ from tallymark import AsyncClient, InvalidRequestError, NotFoundError, Unavailab
 from tallymark.answers.entitlements import granted
 from tallymark.answers.feature_usage import is_unknown_call
 from tallymark.answers.results import StoredEvent
-from tallymark_api.stripe.returns import Bought, end_of
+from tallymark_api.stripe.erased import erased_among
+from tallymark_api.stripe.returns import Bought, Change, end_of
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.definitions.features import UNLIMITED, grants_metric, is_of_join, terms_of
+from tallymark_protocol.definitions.features import (
+    FORWARD_PREFIX,
+    UNLIMITED,
+    grants_metric,
+    is_of_join,
+    terms_of,
+)
 from tallymark_protocol.messages import (
     Entitlement,
     EntitlementResult,
@@ -26,6 +33,8 @@ from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import JoinRecord, name_of
 from tallymark_protocol.values.identifiers import encode_event_id
+from tallymark_runtime.catalogs.joins import all_joins
+from tallymark_runtime.coordinator import Coordinator
 
 
 async def find_grants(client: AsyncClient, stripe_id: str) -> list[PaidGrant]:
@@ -98,6 +107,34 @@ async def used_of(
                         return None
                     used |= more
     return used
+
+
+async def has_lost_dates(
+    client: AsyncClient, coordinator: Coordinator, grant: Bought, changes: Sequence[Change]
+) -> bool:
+    """Return whether an account to which a join has moved a grant's credits has refused its changes' dates.
+
+    The gateway then forwards a change without its date. Raises TallymarkError.
+    """
+    joins, credit = await all_joins(coordinator), JoinCredit(grant.feature, grant.offset)
+    if not any(join.account_id == grant.account_id and credit in join.credits for join in joins):
+        return False
+    erased = await erased_among(client, (one for join in joins for one in (join.account_id, join.into_id)))
+    places = await used_of(client, grant.account_id, credit, joins, erased) or {}
+    for account, offset in places.keys() - {(grant.account_id, grant.offset)}:
+        asked = QueryEvents(account, 0, TIME_END_NS, grants_metric(grant.feature), first_offset=offset)
+        events: list[StoredEvent] = [one async for one in internal.events(client, asked, None)]
+        copies = [
+            terms
+            for one in events
+            if str(one.id).startswith(f"{FORWARD_PREFIX}{events[0].id!s}/")
+            and (terms := terms_of(int(one.value), one.properties))
+            and terms.amount is not None
+        ]
+        latest = zip(reversed(changes), reversed(copies), strict=False)
+        if any(change.since_ns is not None and copy.starts_ns is None for change, copy in latest):
+            return True
+    return False
 
 
 async def balances_of(client: AsyncClient, account: int, feature: str) -> list[GrantBalance]:

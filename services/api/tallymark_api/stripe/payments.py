@@ -20,7 +20,7 @@ from tallymark_api.stripe.feed import Feed
 from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import Charge, Checkout, PaymentIntent
 from tallymark_api.stripe.packs import Packs
-from tallymark_api.stripe.paid_grants import find_grants, read_grant, store_change
+from tallymark_api.stripe.paid_grants import find_grants, has_lost_dates, read_grant, store_change
 from tallymark_api.stripe.records import PAYMENTS, PROGRESS, Following, Mismatch, PackGrant
 from tallymark_api.stripe.returns import Bought, Change, Money
 from tallymark_protocol.definitions.features import change_event
@@ -223,16 +223,20 @@ class Payments:
     async def _change(self, name: str, grant: Bought, changes: Sequence[Change]) -> None:
         """Store a grant's changes with their dates. If a date is refused, store the last change as of now."""
         events = [self._event(grant, Payment(returned=one.returned), one) for one in changes]
+        since_ns = changes[0].since_ns
         try:
             await self._store(grant, *events)
         except InvalidRequestError:
-            if (since_ns := changes[0].since_ns) is None:
+            if since_ns is None:
                 raise
             last = changes[-1]._replace(since_ns=None)
             await self._store(grant, self._event(grant, Payment(returned=last.returned), last))
-            if any(one.amount != grant.amount for one in changes):
-                text = _LATE.format(rfc3339(since_ns))
-                await self._notices.add(Mismatch("late_change", text, name, grant.account_id))
+        else:
+            if since_ns is None or not await has_lost_dates(self._client, self._coordinator, grant, changes):
+                return
+        if any(one.amount != grant.amount for one in changes):
+            text = _LATE.format(rfc3339(since_ns))
+            await self._notices.add(Mismatch("late_change", text, name, grant.account_id))
 
     def _event(self, grant: Bought, payment: Payment, change: Change | None = None) -> Event:
         return change_event(

@@ -185,3 +185,20 @@ async def test_a_refund_from_before_the_raw_events_applies_from_now_and_is_liste
     await shop.restart()
     found = await shop.listed(), await shop.client.entitlement("acme", "ai")
     assert (found[0], found[1].left, found[1].overage) == (["late_change"], 0, 0)
+
+
+async def test_a_refund_from_before_the_paying_accounts_raw_events_is_listed(shop):
+    """The buyer has no usage in that month, so only the paying account refuses the date."""
+    schema = await shop.client.metrics.get("calls")
+    await shop.client.metrics.update(msgspec.structs.replace(schema, retain_raw_days=7))
+    await shop.client.accounts.join("acme", into="globex")
+    await shop.move("04-11")
+    await shop.restart(follows=False)
+    await use(shop, 600, "04-12", "globex")
+    await shop.move("04-13")
+    shop.stripe.refund(shop.bought)
+    shop.stripe.events.clear()
+    await use(shop, 200, "04-14", "globex")
+    await shop.move("04-25")
+    await shop.restart()
+    assert (await shop.listed(), await shop.balance("globex")) == (["late_change"], (0, 0))
