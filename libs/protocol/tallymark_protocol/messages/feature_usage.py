@@ -173,7 +173,7 @@ class UnpaidRow(Message, frozen=True):
     """An account's unpaid usage.
 
     Each amount has 16 bytes. No usage counts in more than one of `trial_overage`, `over_hard_limit`,
-    `open_debt` and `refunded`.
+    `open_debt`, `refunded` and `written_off_debt`.
     """
 
     account_id: int
@@ -184,6 +184,7 @@ class UnpaidRow(Message, frozen=True):
     unchecked_takes: int
     account: str = ""  # the account's name, if it has one
     refunded: list[RefundedCredits] = []  # regardless of the period, and including those of lost disputes
+    written_off_debt: bytes = bytes(16)  # by an erasure in the period
 
 
 class UnpaidPage(Message, frozen=True):

@@ -335,7 +335,7 @@ async def test_a_render_farms_loads_are_debt_only_from_the_day_of_its_new_terms(
     assert (await balance(site), await unpaid(site)) == ((100, 0), {"over_hard_limit": {"acme": 230}})
 
 
-async def test_erased_customers_lose_their_names_and_their_unpaid_usage_keeps_its_cause(site):
+async def test_erased_customers_lose_their_names_and_their_unpaid_usage_stays_listed(site):
     client = site.client
     await overdraw(site, "ann")
     await overdraw(site, "member")
@@ -349,9 +349,11 @@ async def test_erased_customers_lose_their_names_and_their_unpaid_usage_keeps_it
         await go(site, time)
         await restart(site)
         assert await unpaid(site, period="all") == {
-            "open_debt": {ann: 30, "team": 20},
+            "open_debt": {"team": 20},
+            "written_off_debt": {ann: 30},
             "trial_overage": {bob: 70},
         }
+    assert await unpaid(site) == {"open_debt": {"team": 20}}
 
 
 # Late usage

@@ -44,7 +44,13 @@ from tallymark_protocol.rules.leaks import definition_leaks, missing_senders, se
 from tallymark_protocol.rules.missing_rates import MissingRate
 
 _CURED: Final = "the feature has this rate now, but these earlier calls keep their price"
-_LEDGER_CAUSES: Final[tuple[Cause, ...]] = ("trial_overage", "over_hard_limit", "open_debt", "unchecked")
+_LEDGER_CAUSES: Final[tuple[Cause, ...]] = (
+    "trial_overage",
+    "over_hard_limit",
+    "open_debt",
+    "written_off_debt",
+    "unchecked",
+)
 
 
 class RevenueParams(RangeParams, frozen=True, kw_only=True):

@@ -20,6 +20,7 @@ from tallymark_store.ledger.notes import UncheckedTakes
 from tallymark_store.ledger.reads.debts import debtors, open_debt
 from tallymark_store.ledger.reads.monthly_usage import accounts_per_page, month_start_range
 from tallymark_store.ledger.reads.refunded_credits import refunded_accounts, refunded_credits
+from tallymark_store.ledger.recount.debt import WRITE_OFF
 from tallymark_store.ledger.recount.ended_months import EndedMonths, Month
 from tallymark_store.ledger.recount.replay import interval_usages_of
 from tallymark_store.ledger.recount.replay_state import has_trial
@@ -89,8 +90,10 @@ def _row(
         if is_selected(one.first_ns)
     ]
     debt = open_debt(ledger, account, feature_index, now_ns)
+    move = ledger.notes.debt_moves(account, feature_index).get(WRITE_OFF)
+    written_off = move.amount if move and is_selected(move.time_ns) else 0
     refunded = refunded_credits(ledger, erased, account, feature_index)
-    if not (in_trial or forgiven or debt or unchecked or refunded):
+    if not (in_trial or forgiven or debt or written_off or unchecked or refunded):
         return None
     return UnpaidRow(
         account,
@@ -100,6 +103,7 @@ def _row(
         unchecked=int128.to_bytes(sum(one.cost for one in unchecked)),
         unchecked_takes=sum(one.takes for one in unchecked),
         refunded=refunded,
+        written_off_debt=int128.to_bytes(written_off),
     )
 
 
