@@ -789,7 +789,7 @@ async def test_a_grant_that_is_backdated_just_before_an_erasure_covers_its_usage
         await client.ingest([Event(7, "calls", 5, BEGIN + HOUR), Event(7, "calls", 30, BEGIN + 3 * HOUR)])
         await client.grant(7, "api", 100, starts_at=BEGIN + 2 * HOUR)
         await client.accounts.erase(7)
-        assert (await client.entitlement(7, "api")).left == 70
+        assert [(one.used, one.left) for one in await client.grants(7, "api")] == [(30, 0)]
 
 
 @pytest.mark.long

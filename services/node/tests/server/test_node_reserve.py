@@ -303,13 +303,13 @@ async def test_an_entitlement_allows_no_account_whose_takes_are_refused(site, st
     assert (await client.entitlement(stranger, "ai")).allowed
 
 
-async def test_the_command_shows_that_an_erased_account_isnt_allowed_its_credits(site):
+async def test_the_command_shows_that_an_erased_account_isnt_allowed_its_allowance(site):
     await site.client.grant("gone", "ai", 70, id="top-up")
     assert (await site.client.accounts.erase("gone", wait=60)).is_finished
-    assert [(one.id, one.left) for one in await site.client.grants("gone", "ai")] == [(None, 70)]
+    assert [(one.id, one.left) for one in await site.client.grants("gone", "ai")] == [(None, 0)]
     shown = await site.command("entitlement", "gone", "ai")
     assert shown.exit_code == 1
-    assert re.match(r"allowed +no\nleft +1,070\n", shown.output), shown.output
+    assert re.match(r"allowed +no\nleft +1,000\n", shown.output), shown.output
     assert "allowed" not in (await site.command("entitlement", "acme", "ai")).output
 
 
