@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Literal
 
 import msgspec
 
@@ -25,7 +26,8 @@ class _MonthParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 class RollForwardParams(_MonthParams, frozen=True, kw_only=True):
     """The query parameters of `/v1/roll-forward`."""
 
-    by_account: bool = False  # Whether each account has its own lines, with the movements of each grant.
+    # Whether each account has its own lines, with the movements of each grant.
+    by_account: Literal["true", "false"] = "false"
 
 
 class RollForwardExportParams(_MonthParams, frozen=True, kw_only=True):
@@ -47,7 +49,9 @@ ROUTES = Routes()
 async def read_roll_forward(context: ApiContext, call: Call) -> Answer:
     """Read how the paid credits have changed in a calendar month."""
     params: RollForwardParams = call.params
-    found = await context.client.roll_forward(params.month, params.feature, by_account=params.by_account)
+    found = await context.client.roll_forward(
+        params.month, params.feature, by_account=params.by_account == "true"
+    )
     turns, features = Turns(), []
     for feature in found.features:
         lines = []

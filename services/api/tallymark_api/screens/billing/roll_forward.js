@@ -54,7 +54,7 @@ async function figures(feature, month) {
   const found = await ask("/v1/roll-forward", { feature: feature.code, month });
   return [h("p", { class: "soft" }, "A credit is worth what was paid for it, without tax. The month is the calendar month, whatever the billing days. ",
     found.is_final ? badge("final") : [badge("may change", "warn"), " until you ", link(["bills"], "close the month", { period: month }, { class: "in-text" }), "."]),
-  found.features.length ? found.features.map((/** @type {Part} */ one) => tablesOf(feature, month, one)) : empty("No account had paid credits or debt in this month.")];
+  ...found.features.flatMap((/** @type {Part} */ one) => tablesOf(feature, month, one)), !found.features.length && empty("No account had paid credits or debt in this month.")];
 }
 
 /**
@@ -84,6 +84,6 @@ async function payments(feature, month) {
 export function rollForward(feature, month) {
   const save = (/** @type {string} */ by) => async () => saveText(`${feature.code} roll-forward by ${by} ${month}`, "csv", await textOf("/v1/roll-forward/export", { feature: feature.code, month, by }));
   const files = h("p", { class: "row" }, act("Export by account", save("account")), act("Export by grant", save("grant")));
-  return [live(`Paid credits in ${nameOf(month)}`, async () => [await figures(feature, month), files], { class: "wide" }, RENEWED_MS),
+  return [live(`Paid credits in ${nameOf(month)}`, async () => [...await figures(feature, month), files], { class: "wide" }, RENEWED_MS),
     live("Payments and refunds", () => payments(feature, month), { class: "wide" }, RENEWED_MS)];
 }
