@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, Plan
+from tallymark import AggType, Allowance, AsyncClient, Draw, Event, Feature, MetricSchema, PeriodType, Plan
 from tallymark_node import dev
 from tallymark_node.config import Settings
 from tallymark_node.stand_in.account import StripeAccount
@@ -189,3 +189,21 @@ async def test_two_accounts_have_one_customer(shop):
     await shop.client.senders.set_customers({"labs": shop.stripe.customer("cus_labs")})
     await shop.go("03-12")
     assert (shop.reported(), shop.reported("labs")) == ([20], [3])
+
+
+async def test_an_account_is_mapped_later(shop):
+    await shop.client.senders.set_customers({"acme": ""})
+    await shop.client.metrics.create(
+        MetricSchema(code="jobs", agg_type=AggType.SUM, period_type=PeriodType.CALENDAR)
+    )
+    await shop.send("jobs")
+    await shop.go("04-02")
+    await shop.client.ingest(Event("acme", "jobs", 100, at("03-31 12:00")))
+    await shop.client.close_bills("2027-03")
+    await shop.client.ingest(Event("acme", "jobs", 80, at("03-31 10:00")))
+    await shop.go("05-02")
+    await shop.client.close_bills("2027-04")
+    assert [one.total for one in (await shop.client.bill("acme", "2027-04")).adjustments] == [80]
+    await shop.client.senders.set_customers({"acme": "cus_acme"})
+    await shop.go("05-02 02:00")
+    assert shop.reported() == [100]

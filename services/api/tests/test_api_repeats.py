@@ -132,6 +132,7 @@ REQUESTS = [
         "/v1/metrics/gb/adjustments/settle",
         {"ids": [], "invoice": "7"},
     ),
+    ("POST /v1/metrics/{code}/adjustments/reopen", "/v1/metrics/gb/adjustments/reopen", {"ids": None}),
     ("POST /v1/bills/close", "", {"month": "2026-01"}),
     ("POST /v1/joins", "", {"account": "acme", "into": 5}),
     ("POST /v1/joins/separate", "", {"account": "acme"}),

@@ -254,6 +254,20 @@ RULES = {
     "POST /v1/metrics/{code}/adjustments/settle": Rule(
         "m", "am", "/v1/metrics/gb/adjustments/settle", {"ids": None, "account": "acme", "invoice": "1"}
     ),
+    "GET /v1/metrics/{code}/adjustments/unsent": Rule(
+        "rm",
+        "am",
+        "/v1/metrics/gb/adjustments/unsent?account=acme",
+        None,
+        lambda c: c.adjustments.unsent("gb", account="acme"),
+    ),
+    "POST /v1/metrics/{code}/adjustments/reopen": Rule(
+        "m",
+        "am",
+        "/v1/metrics/gb/adjustments/reopen",
+        {"ids": None, "account": "acme"},
+        lambda c: c.adjustments.reopen("gb", account="acme"),
+    ),
     "GET /v1/explain": Rule(
         "rm", "am", "?account=acme&metric=gb", None, lambda c: c.explain("acme", "gb", ALL)
     ),

@@ -15,6 +15,7 @@ from tallymark import AsyncClient, internal
 from tallymark_ingest.accounts.joins import JoinAdmin
 from tallymark_ingest.accounts.names import AccountNames
 from tallymark_ingest.audit.passed_changes import PassedChanges
+from tallymark_ingest.billing.unsent_adjustments import find_unsent, reopen
 from tallymark_ingest.history.corrections import pass_on
 from tallymark_ingest.history.loads import LoadAdmin
 from tallymark_ingest.history.refunds import refund
@@ -30,6 +31,7 @@ from tallymark_protocol.definitions.loads import LoadState
 from tallymark_protocol.definitions.metrics import check_metric_code
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.messages import (
+    AdjustmentLine,
     AdjustmentList,
     AdjustmentSettle,
     AdjustmentsPage,
@@ -58,12 +60,16 @@ from tallymark_protocol.messages import (
     TakeRefunded,
     TakeWithdraw,
     TakeWithdrawOne,
+    UnsentList,
+    UnsentReopen,
     VoidResult,
     VoidsOpen,
     Withdrawn,
 )
+from tallymark_protocol.permissions import EVERYTHING
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.values.partitions import Partitioning
+from tallymark_runtime.auth.delegation import on_behalf_of
 from tallymark_runtime.server.audited_changes import AuditedCoordinator
 from tallymark_runtime.server.handlers import Origin, handles
 
@@ -239,6 +245,19 @@ class CorrectionCalls:
             page = await self._pass_on(call, origin, joins, AdjustmentsPage)
         return await self._joins.with_payers(page, joins) if is_joined and call.account_id is None else page
 
+    @handles
+    async def _unsent(self, call: UnsentList, origin: Origin) -> AdjustmentsPage:
+        with on_behalf_of(EVERYTHING):  # the caller needs no right to read senders and their report logs
+            return _page_for(origin, [one.part for one in await find_unsent(await self._connected(), call)])
+
+    @handles
+    async def _reopen(self, call: UnsentReopen, origin: Origin) -> AdjustmentsPage:
+        async def ask(_: object) -> AdjustmentsPage:
+            with on_behalf_of(EVERYTHING):
+                return _page_for(origin, await reopen(await self._connected(), call))
+
+        return await self._passed.with_entry(call, origin, ask)
+
     async def _pass_on[A: Message](
         self, call: CorrectionCall, origin: Origin, joins: Joins, kind: type[A]
     ) -> A:
@@ -247,3 +266,10 @@ class CorrectionCalls:
         answer = await self._passed.with_entry(call, origin, lambda _: ask())
         assert isinstance(answer, kind), "`pass_on` has decoded this type"
         return answer
+
+
+def _page_for(origin: Origin, lines: list[AdjustmentLine]) -> AdjustmentsPage:
+    """Return adjustments for a caller. A key that is bound to metrics reads no plans."""
+    if origin.permissions.metrics is not None:
+        lines = [msgspec.structs.replace(one, plans=[]) for one in lines]
+    return AdjustmentsPage(lines)

@@ -123,7 +123,7 @@ class QueryService(HandlerBase):
         self._asking = Asking(coordinator, config.node_id, rng)
         self._server = FrameServer(self, welcome_of(config.node_id, "query", clock), guard=guard)
         self._access = guard.access
-        around = Surroundings(coordinator, clock, self._asking, self._joins, self._metrics)
+        around = Surroundings(coordinator, clock, self._asking, self._joins)
         self._bills = BillCalls(around, config.partition_count, self._metric)
         readers = (
             kind(around, config.partition_count, self._metric)

@@ -204,9 +204,33 @@ class History:
         """Return whether a change reaches the sender's endpoint or an adjustment: the sender alone says what
         is too old for it.
         """
-        payer = self.facts.payer(event.account, event.time)
-        is_closed = self.facts.month(payer, event.time) in self.closed[payer]
+        is_closed = self.is_closed(event.account, event.time)
         return event.metric != "sum" or event.time > self.now - _REPORTABLE or is_closed
+
+    def is_closed(self, account: str, time: dt.datetime) -> bool:
+        """Return whether an account's event of some time is on a closed bill."""
+        payer = self.facts.payer(account, time)
+        return self.facts.month(payer, time) in self.closed[payer]
+
+    async def send_late(self) -> None:
+        """Send a few events of the metric "sum" that closed bills lack."""
+        for _ in range(6):
+            account = self._rng.choice(self.facts.accounts[: 2 - self.is_erased])
+            if self.is_closed(account, time := self._time(account)):
+                event = Usage(
+                    next(self._names),
+                    account,
+                    "sum",
+                    time,
+                    self._rng.randint(-20, 60),
+                    MODELS[0],
+                    "",
+                    False,
+                    "",
+                )
+                self.facts.events.append(event)
+                await self._store([event], "sum")
+                self._switch("sends late", [], [event])
 
     def _new_events(self, metric: str, load: str = "") -> list[Usage]:
         rng, found = self._rng, []

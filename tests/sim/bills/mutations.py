@@ -6,9 +6,11 @@ from typing import Any, get_args
 
 from msgspec.structs import replace
 
+from tallymark_alerts.senders.runs.carriers.division import Division
+from tallymark_alerts.senders.runs.carriers.usage_claims import UsageClaims
 from tallymark_ingest.operations import join_credits, join_debts
-from tallymark_protocol.messages import ChangeKind, ReviewFlag
-from tallymark_query.bills import differences, joined_lines, reviews, senders
+from tallymark_protocol.messages import ChangeKind
+from tallymark_query.bills import differences, joined_lines, reviews
 from tallymark_query.roll_forwards import purchases
 from tallymark_query.roll_forwards.months import Facts
 from tallymark_query.roll_forwards.reader import RollForwardReader
@@ -33,7 +35,7 @@ from tallymark_store.ledger.rules.timelines import Derivation
 from tallymark_store.partition import judged_state
 
 from ..mutation import Mutation, Patch
-from .simulation import ONLY_BILLS, Options
+from .simulation import ONLY_BILLS, OUTAGES, Options
 
 
 def _forget_earlier_adjustments() -> list[Patch]:
@@ -66,11 +68,11 @@ def _settle_nothing_by_closing() -> list[Patch]:
     ]
 
 
-def _bill_what_a_sender_reports() -> list[Patch]:
-    async def settled(_: Any, line: Any, _flag: ReviewFlag, _bill: Any) -> Any:
-        return [line] * differences.is_due(line)
+def _keep_the_claim_of_a_refused_report() -> list[Patch]:
+    async def reopen(*_: Any) -> None:
+        pass
 
-    return [(senders.SentParts, "settled", settled)]
+    return [(UsageClaims, "reopen", reopen)]
 
 
 def _never_rebalance(module: Any) -> list[Patch]:
@@ -175,7 +177,16 @@ ALL = [
     Mutation("forget_earlier_adjustments", "BILL-3", _SMALL, _forget_earlier_adjustments),
     Mutation("change_closed_bills", "BILL-2", _SMALL, _show_closed_bills_as_they_are_now),
     Mutation("settle_nothing_by_closing", "BILL-4", _SMALL, _settle_nothing_by_closing),
-    Mutation("bill_what_a_sender_reports", "BILL-5", _SMALL, _bill_what_a_sender_reports),
+    Mutation(
+        "bill_what_a_sender_reports", "BILL-11", _SMALL, lambda: [(Division, "_move_claims", lambda _: None)]
+    ),
+    Mutation("keep_the_claim_of_a_refused_report", "BILL-11", OUTAGES, _keep_the_claim_of_a_refused_report),
+    Mutation(
+        "report_what_a_bill_has_carried",
+        "BILL-11",
+        OUTAGES,
+        lambda: [(Division, "_add_carried", lambda *_: None)],
+    ),
     Mutation("keep_moved_credits", "BILL-6", _GRANTS, lambda: _never_rebalance(join_credits)),
     Mutation("keep_moved_debt", "BILL-", _DEBT, lambda: _never_rebalance(join_debts)),
     Mutation("shed_debt_with_its_month", "BILL-", _DEBT, lambda: [(DebtReplay, "to_save", lambda *_: None)]),

@@ -19,6 +19,7 @@ from tallymark_alerts.senders.ports import Answer, Report, Verdict
 from tallymark_api.requests.route import ApiContext, Call
 from tallymark_api.routes.billing import bills as bill_routes
 from tallymark_documents.exports import rows as exports
+from tallymark_documents.exports.adjustments import reported_by_senders
 from tallymark_documents.periods import RangeParams, period_of
 from tallymark_protocol.messages import EntitlementList, EntitlementsResult
 from tallymark_protocol.periods.instants import from_ns
@@ -133,8 +134,8 @@ async def by_http(client: AsyncClient, month: str, numbers: dict[str, str]) -> F
     return found
 
 
-async def exported(client: AsyncClient, month: str) -> Figures:
-    """Return the figures of a month's exports."""
+async def exported(client: AsyncClient, month: str, *, has_reported: bool = False) -> Figures:
+    """Return the figures of a month's exports, perhaps with the adjustments that senders have reported."""
     found = Figures()
 
     @contextlib.contextmanager
@@ -146,9 +147,14 @@ async def exported(client: AsyncClient, month: str) -> Figures:
             for subject, amount in amounts:
                 found.add(account, subject, end, amount)
 
-    rows = exports.Rows(client, period_of(RangeParams(period=month)))
+    period = period_of(RangeParams(period=month))
+    rows = exports.Rows(client, period)
     schemas = await exports.countable(client)
     sources = [partial(rows.of_metrics, schemas), partial(rows.of_features, [FEATURE])]
+    if has_reported:
+        sources.append(
+            partial(rows.of_selected, schemas, [FEATURE], partial(reported_by_senders, client, period))
+        )
     await exports.write_lines(client, [schema.code for schema in schemas], sources, writer)
     return found
 
@@ -158,14 +164,18 @@ class Receiver:
 
     Attributes:
         received: by account the sum of the reports.
+        refuses: whether it refuses all accounts.
     """
 
     def __init__(self) -> None:
+        self.refuses = False
         self.received: Counter[int] = Counter()
         self.reports: dict[str, Report] = {}
 
     async def send(self, report: Report) -> Answer:
         """Take a report, once."""
+        if self.refuses:
+            return Answer(Verdict.REFUSED, "unknown account")
         if self.reports.setdefault(report.identifier, report) is report:
             self.received[report.account_id] += report.amount
         return Answer(Verdict.TAKEN)

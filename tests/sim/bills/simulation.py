@@ -16,11 +16,14 @@ BILL-9  each month of a balance's history adds up, continues the month before, h
         balance, and never changes once it is closed
 BILL-10 each calendar month's roll-forward adds up, continues the month before, has the model's money with its
         corrections, and never changes once it is final
+BILL-11 each part of an adjustment has one carrier: what a sender has settled is what its endpoint has got for
+        closed bills, and exports with those parts add up to the model's usage
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import datetime as dt
 from collections import Counter
 from fractions import Fraction
@@ -31,6 +34,7 @@ import msgspec
 from tallymark import (
     AggType,
     Allowance,
+    AlreadyExistsError,
     Bill,
     Cap,
     DimensionFilter,
@@ -41,13 +45,16 @@ from tallymark import (
     Plan,
 )
 from tallymark_alerts.senders.metrics import Corrections
+from tallymark_alerts.senders.ports import Answer, Report, Verdict
 from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.report_log import report_log_schema
 from tallymark_alerts.senders.runs.reporter import Reporter
 from tallymark_alerts.senders.usage import ClusterUsage
 from tallymark_protocol.periods.instants import from_ns, to_ns
 from tallymark_protocol.periods.zones import UTC
+from tallymark_protocol.rules.carriers import payable_of, sender_of
 from tallymark_runtime.cluster.records import SENDERS, metric_key, metric_of
+from tallymark_runtime.system.tasks import stop_tasks
 
 from ..calls import simulation as calls
 from ..profile import Profile
@@ -97,11 +104,13 @@ class Options(calls.Options, kw_only=True):
     balances: bool = True  # whether grants have marks, and histories and roll-forwards are checked
     priorities: bool = True  # whether grants have priorities, and expire together
     sender: bool = True  # whether a sender reports the metric "sum", which takes a quarter of the time
+    outages: bool = False  # whether bills are closed while that sender is refused, absent, killed or at work
     metrics: tuple[str, ...] = METRICS  # the feature needs only "sum", which makes a run much quicker
 
 
 # Options that make a run quicker.
 ONLY_BILLS = {"commitments": False, "spend": False, "balances": False, "priorities": False}
+OUTAGES = Options(outages=True, count=4, plans=False, debt=False, metrics=("sum",), **ONLY_BILLS)
 
 
 class BillSimulation(RoundSimulation):
@@ -122,6 +131,9 @@ class BillSimulation(RoundSimulation):
         ] = {}  # the lines of each bill, when it was first seen closed
         self._closed_plans: dict[tuple[str, dt.datetime], Figures] = {}
         self._receiver = Receiver()
+        # By identifier: the least and the most of a report that may change a closed bill. They differ only if
+        # the report's hour has the bill's end.
+        self._late_reports: dict[str, tuple[int, int]] = {}
         self._plans: dict[str, Version] = {}  # the current versions
         self._default = self.rng.choice((0, 30, 80)) if options.plans else 0
         self._counts = Counter[str]()
@@ -295,11 +307,43 @@ class BillSimulation(RoundSimulation):
         await asyncio.gather(*map(steps, self._histories))
         await self._settle()
         await self._check_bills()
+        await self._close_some()
+        if self.options.outages:
+            await self._close_in_an_outage()
+
+    async def _close_some(self) -> None:
         for name in self._ended_months():
-            if rng.random() < 0.5:
+            if self.rng.random() < 0.5:
                 await self._close(name, self._histories)
-            elif not (history := rng.choice(self._histories)).is_erased:
-                await self._close(name, [history], rng.choice(history.facts.accounts))
+            elif not (history := self.rng.choice(self._histories)).is_erased:
+                await self._close(name, [history], self.rng.choice(history.facts.accounts))
+
+    async def _close_in_an_outage(self) -> None:
+        """Change closed bills, and let a bill or a credit note compete with the sender for the changes."""
+        rng, kind = self.rng, self.rng.choice(("refused", "absent", "killed", "at work"))
+        self.trace("the sender", "is %s", kind)
+        self._counts[f"sender_{kind}"] += 1
+        for history in self._histories:
+            await history.send_late()
+        if kind == "refused":
+            self._receiver.refuses = True
+            await done(self._reporter().run, Corrections(1))
+            self._receiver.refuses = False
+            await self._check_carriers()
+        run = asyncio.create_task(self._report() if kind in {"killed", "at work"} else asyncio.sleep(0))
+        await asyncio.sleep(rng.uniform(0, 0.3))
+        if kind == "killed":
+            await stop_tasks(run)
+        for one in await done(self._client.adjustments.list, "sum"):
+            with contextlib.suppress(AlreadyExistsError):  # the sender has come first
+                if rng.random() < 0.5:
+                    await done(self._client.adjustments.settle, "sum", one.id, credit_note="CN")
+        await self._close_some()
+        if kind != "killed":
+            await run
+        if kind == "killed" or rng.random() < 0.5:  # the endpoint forgets an open report within a day
+            await self._report()
+            await self._check_carriers()
 
     async def _settle(self) -> None:
         """Wait until moved credits have followed and no operation runs, and have the sender report."""
@@ -317,14 +361,41 @@ class BillSimulation(RoundSimulation):
                 if self._counts["waits"] > 100:
                     raise
             await asyncio.sleep(1)
-        usage = ClusterUsage(_SENDER_ID, self._sender, client)
-        clock = self.cluster.auditor._clock
-        while self.options.sender:  # a new process compares all hours
-            reporter = Reporter(
-                _SENDER_ID, self._sender, UTC, usage, self._receiver, None, clock, self._new_rng()
+        if self.options.sender:
+            await self._report()
+            await self._check_carriers()
+
+    def _reporter(self) -> Reporter:
+        usage, clock = ClusterUsage(_SENDER_ID, self._sender, self._client), self.cluster.auditor._clock
+        return Reporter(_SENDER_ID, self._sender, UTC, usage, self, None, clock, self._new_rng())
+
+    async def _report(self) -> None:
+        while (await done(self._reporter().run, Corrections(1))).accounts_behind:
+            pass  # a new process compares all hours
+
+    async def send(self, report: Report) -> Answer:
+        """Pass a report on to the endpoint, and note whether it changes a closed bill."""
+        answer = await self._receiver.send(report)
+        if answer.verdict is Verdict.TAKEN:
+            account = next(
+                name for name, number in self._numbers.items() if number == report.identifier.split(".")[2]
             )
-            if not (await done(reporter.run, Corrections(1))).accounts_behind:
-                return
+            history = next(one for one in self._histories if account in one.facts.accounts)
+            ends = from_ns(report.hour.start_ns), from_ns(report.hour.end_ns) - TICK
+            amounts = [report.amount * history.is_closed(account, time) for time in ends]
+            self._late_reports.setdefault(report.identifier, (min(amounts), max(amounts)))
+        return answer
+
+    async def _check_carriers(self) -> None:
+        settled = [one for _, one in await all_adjustments(self._client, ["sum"]) if sender_of(one)]
+        for history in self._histories:
+            numbers = {self._numbers[account] for account in history.facts.accounts}
+            claimed = sum(payable_of(one) for one in settled if str(one.change.account_id) in numbers)
+            sent = [bounds for name, bounds in self._late_reports.items() if name.split(".")[2] in numbers]
+            if not sum(low for low, _ in sent) <= claimed <= sum(high for _, high in sent):
+                raise SimulationError(
+                    f"BILL-11: {history.facts.accounts} have {claimed} settled, and {sent} reported"
+                )
 
     def _ended_months(self) -> list[str]:
         return sorted(
@@ -477,10 +548,13 @@ class BillSimulation(RoundSimulation):
             await self._check_statements(history)
             if self.options.sender:
                 self._check_reports(history, adjustments)
+        reported = Figures()
         for subject, one in adjustments:
             self._counts[f"settled_by_{one.settlement and one.settlement.way}"] += 1
-            if one.settlement is None or one.settlement.way == "sender":
+            if one.settlement is None or one.settlement.way != "bill":
                 add_adjustment(expected, subject, one, -1)
+            if sender_of(one):
+                add_adjustment(reported, subject, one)
         ways = {"the SDK": Figures(), "HTTP": Figures(), "the export": Figures()}
         for name in sorted(names):
             found = (
@@ -499,6 +573,13 @@ class BillSimulation(RoundSimulation):
             ways["HTTP"].add(*entry, -amount * (entry[2] <= self._now))
         for way, figures in ways.items():
             compare("BILL-4", way, figures, expected)
+        has_reported = bool(reported)
+        for name in sorted(names) if has_reported else ():
+            for entry, amount in (await done(exported, client, name, has_reported=True)).items():
+                reported.add(*entry, -amount * (entry[2] <= self._now))
+        for entry, amount in expected.items() if has_reported else ():
+            reported.add(*entry, amount)
+        compare("BILL-11", "the difference to the export with reported adjustments", reported, Figures())
         if late := [one for _, one in adjustments if one.settlement is None]:
             raise SimulationError(f"BILL-4: no bill has {late}")
 

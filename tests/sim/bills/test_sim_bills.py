@@ -7,7 +7,7 @@ import pytest
 from ..mutation import Mutation, check_caught
 from ..seeds import further_batches
 from .mutations import ALL
-from .simulation import ONLY_BILLS, PROFILE, Options
+from .simulation import ONLY_BILLS, OUTAGES, PROFILE, Options
 
 _STEPS = {"move", "undo", "load", "correct", "settled_by_bill"}
 
@@ -40,6 +40,12 @@ def test_sim_a_short_history_of_spend_and_balances() -> None:
 def test_sim_bills(seeds: range) -> None:
     """No seed breaks a rule."""
     assert PROFILE.check(seeds).keys() >= _STEPS | {"spend_rows", "entry_correction"}
+
+
+@pytest.mark.parametrize("seeds", further_batches(range(300, 340), size=4))
+def test_sim_bills_and_credit_notes_compete_with_a_sender(seeds: range) -> None:
+    carriers = {"settled_by_bill", "settled_by_credit_note", "settled_by_sender"}
+    assert PROFILE.check(seeds, OUTAGES).keys() >= carriers | {"sender_refused", "sender_killed"}
 
 
 @pytest.mark.ci

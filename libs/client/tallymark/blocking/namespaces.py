@@ -175,7 +175,9 @@ class Adjustments(Namespace):
     """
 
     list = blocking(AsyncAdjustments.list)
+    reopen = blocking(AsyncAdjustments.reopen)
     settle = blocking(AsyncAdjustments.settle)
+    unsent = blocking(AsyncAdjustments.unsent)
 
 
 class Corrections(Namespace):

@@ -19,6 +19,8 @@ from tallymark_protocol.messages import (
     AdjustmentsPage,
     Settlement,
     SettleRequest,
+    UnsentList,
+    UnsentReopen,
 )
 from tallymark_protocol.rules.corrections import check_settlement
 from tallymark_protocol.wire.codec import checked
@@ -35,9 +37,11 @@ class SettledAdjustments(list[Adjustment]):
 class AsyncAdjustments:
     """Changes to closed bills: `client.adjustments`.
 
-    A closed line never changes. Anything that would change it creates an adjustment instead. An adjustment is
-    immutable and is settled once, for example by closing the next bill, or by a credit note or an invoice
-    recorded with `settle`. Every call is safe to retry, and takes `timeout`, in seconds per step.
+    A closed line never changes. Anything that would change it creates an adjustment instead. Each part of it
+    is settled once: by a sender that reports it, by a credit note or an invoice recorded with `settle`, or by
+    closing the next bill.
+
+    Every call is safe to retry, and takes `timeout`, in seconds per step.
     """
 
     def __init__(self, client: AsyncClusterCalls) -> None:
@@ -140,3 +144,44 @@ class AsyncAdjustments:
         wanted = set(names)
         settled.extend(one for one in known if one.id in wanted)
         return settled
+
+    async def unsent(
+        self, metric_code: str, *, account: Account | None = None, timeout: float | None = None
+    ) -> Sequence[Adjustment]:
+        """Return the adjustments that a sender has settled and not reported, oldest first.
+
+        They are on no bill until you `reopen` them. Of an adjustment that is reported in part, the result has
+        the other part.
+        """
+        number = None if account is None else await self._client._number_to_read(account, timeout)
+        return await self._call(UnsentList(metric_code, number), timeout)
+
+    async def reopen(
+        self,
+        metric_code: str,
+        ids: Iterable[str] | str | None = None,
+        *,
+        account: Account | None = None,
+        timeout: float | None = None,
+    ) -> Sequence[Adjustment]:
+        """Reopen `unsent` adjustments, and return them. They go on the next bill, unless you `settle` them.
+
+        Args:
+            metric_code: the adjustments' metric.
+            ids: the adjustments' ids. None reopens all unsent adjustments.
+            account: the account that the adjustments belong to. Required if the key is restricted to
+                accounts.
+            timeout: in seconds.
+
+        Raises:
+            NotFoundError: one of `ids` is neither unsent nor open. Nothing is reopened then.
+        """
+        number = None if account is None else await self._client._number_of(account, timeout)
+        names = None if ids is None else [ids] if isinstance(ids, str) else [*map(str, ids)]
+        return await self._call(checked(UnsentReopen(metric_code, number, names), "a reopening"), timeout)
+
+    async def _call(self, call: UnsentList, timeout: float | None) -> Sequence[Adjustment]:
+        page = await self._client._call_new(call, AdjustmentsPage, timeout)
+        adjustments = [*map(adjustment_of, page.adjustments)]
+        await note_decimals(self._client, [one.change for one in adjustments], timeout)
+        return adjustments

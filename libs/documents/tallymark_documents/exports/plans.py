@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from tallymark import Adjustment, AsyncClient, FeatureLine, Period, PlanLine, internal
+from tallymark import Adjustment, AsyncClient, FeatureLine, Period, PlanLine
 from tallymark.answers.bills import bills_of
 from tallymark.answers.corrections import adjustment_of
 from tallymark.answers.results import period_of_argument, wide
 from tallymark.reading.bill_pages import bill_pages
+from tallymark_documents.exports.adjustments import Selection, payer_of
 from tallymark_documents.exports.rows import (
     FEATURE_COLUMNS,
     HARD_COLUMN,
     Line,
     Lines,
     amount_text,
-    settle_run,
 )
 from tallymark_protocol.definitions.features import grants_metric, overage_metric
 from tallymark_protocol.messages import AdjustmentLine, QueryBills
@@ -87,18 +87,17 @@ class PlanRows:
                         rows += self._adjustment_rows(payer, line, one, one.decimals)
             yield rows
 
-    async def of_run(self, invoice: str) -> Lines:
-        """Settle the open adjustments by the invoices of a run, and yield all that the run has settled."""
-        client = self._client
+    async def of_selected(self, select: Selection) -> Lines:
+        """Yield some adjustments that are on no bill."""
         codes = {overage_metric(code): code for code in self._features} or {PLANS_CODE: ""}
-        settlement = await settle_run(client, [*codes], invoice)
-        for code, feature in codes.items():
-            decimals = (await client.metrics.get(grants_metric(feature))).decimals if feature else 0
-            for line in await internal.adjustment_lines(client.adjustments, code, None, None):
-                if line.settlement == settlement:
-                    one = adjustment_of(line)
-                    number, name = line.payer or (line.change.account_id, line.change.account)
-                    yield self._adjustment_rows([name or str(number), str(number)], line, one, decimals or 0)
+        for code, lines in (await select([*codes])).items():
+            decimals = (
+                (await self._client.metrics.get(grants_metric(codes[code]))).decimals if codes[code] else 0
+            )
+            for line in lines:
+                yield self._adjustment_rows(
+                    [*map(str, payer_of(line))], line, adjustment_of(line), decimals or 0
+                )
 
     def _adjustment_rows(
         self, payer: list[str], line: AdjustmentLine, one: Adjustment, decimals: int

@@ -14,10 +14,10 @@ from tallymark import OTHER, AggType, AsyncClient, MetricSchema, Period, interna
 from tallymark.answers.bills import name_of, total_decimals
 from tallymark.answers.corrections import change_of
 from tallymark.answers.results import Other, group_of, period_of_argument, wide
-from tallymark.history.adjustments import SETTLED_MAX
 from tallymark.history.balances import balance_pages
 from tallymark.reading.bill_pages import bill_page, bill_pages
 from tallymark_documents import values
+from tallymark_documents.exports.adjustments import Selection, payer_of
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.arithmetic.aggregations import aggregation_of
 from tallymark_protocol.definitions.features import grants_metric, overage_metric
@@ -31,15 +31,12 @@ from tallymark_protocol.messages import (
     FeatureLine,
     LineSource,
     QueryBills,
-    Settlement,
-    SettleRequest,
     UsageLine,
 )
 from tallymark_protocol.metric_kinds import UNRATED_CODE, MetricKind, kind_of
 from tallymark_protocol.periods.bill_periods import ZONE_AHEAD_MAX_NS, month_bounds, month_spec, named_month
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.names import PeriodKind
-from tallymark_protocol.rules.corrections import check_settlement
 from tallymark_protocol.totals.spend_rows import UNDECLARED, UNSPLIT
 from tallymark_protocol.values.csv_lines import csv_line
 from tallymark_protocol.values.scale import in_units
@@ -147,19 +144,6 @@ def check_dimensions(schemas: Sequence[MetricSchema], by: Sequence[str]) -> None
     for key in by:
         if key not in known:
             raise InvalidRequestError(f"no metric has the dimension {key!r:.80}")
-
-
-async def settle_run(client: AsyncClient, codes: Sequence[str], invoice: str) -> Settlement:
-    """Settle the open adjustments of some metrics by the invoices of a run."""
-    settlement = Settlement("invoice", invoice)
-    check_settlement(settlement)
-    due = [(code, one.id) for code in codes for one in await client.adjustments.list(code)]
-    for first in range(0, len(due), SETTLED_MAX):
-        ids: dict[str, list[str]] = {}
-        for code, name in due[first : first + SETTLED_MAX]:
-            ids.setdefault(code, []).append(name)
-        await internal.run_operation(client.operations, SettleRequest(ids, None, settlement), None)
-    return settlement
 
 
 class Rows:
@@ -305,26 +289,21 @@ class Rows:
                 source = sources[one.uid] if one.uid in sources or one.details is None else one.details.source
                 yield self._feature_adjustment([name, number, source.code], one, source.decimals or 0)
 
-    async def of_run(self, schemas: Sequence[MetricSchema], features: Sequence[str], invoice: str) -> Lines:
-        """Settle the open adjustments by a run's invoices.
-
-        Yield all adjustments that the run has settled, each under the account that pays.
-        """
-        client = self._client
-        codes = [*(schema.code for schema in schemas), *map(overage_metric, features)]
-        settlement = await settle_run(client, codes, invoice)
+    async def of_selected(
+        self, schemas: Sequence[MetricSchema], features: Sequence[str], select: Selection
+    ) -> Lines:
+        """Yield some adjustments that are on no bill, each under the account that pays."""
+        found = await select([*(schema.code for schema in schemas), *map(overage_metric, features)])
         for schema in schemas:
             source = LineSource(
                 0, schema.code, int(schema.agg_type), schema.decimals, keys=self._keys(schema)
             )
-            for one in await internal.adjustment_lines(client.adjustments, schema.code, None, None):
-                if one.settlement == settlement:
-                    yield list(self._adjustment_rows(source, one, _payer(one)))
-        for code in features:
-            decimals = (await client.metrics.get(grants_metric(code))).decimals or 0
-            for one in await internal.adjustment_lines(client.adjustments, overage_metric(code), None, None):
-                if one.settlement == settlement:
-                    yield [self._feature_adjustment([*map(str, _payer(one)), code], one, decimals)]
+            for one in found[schema.code]:
+                yield list(self._adjustment_rows(source, one, payer_of(one)))
+        for code in dict.fromkeys(features):
+            decimals = (await self._client.metrics.get(grants_metric(code))).decimals or 0
+            for one in found[overage_metric(code)]:
+                yield [self._feature_adjustment([*map(str, payer_of(one)), code], one, decimals)]
 
     async def _pages(
         self, metrics: list[str] | None, features: list[str], keys: list[str]
@@ -374,11 +353,6 @@ def amount_text(amount: int | None, decimals: int) -> str:
 
 def _bounds(period: Period) -> tuple[int, int]:
     return period.start_ns, period.end_ns
-
-
-def _payer(one: AdjustmentLine) -> tuple[str, int]:
-    number, name = one.payer or (one.change.account_id, one.change.account)
-    return name or str(number), number
 
 
 def _differences(

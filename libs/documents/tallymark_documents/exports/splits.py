@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from tallymark import AsyncClient, InvalidRequestError, Spend, SpendRow
 from tallymark.answers.results import months_of_argument
 from tallymark.reading.spend import spend_parts
+from tallymark_documents.exports.adjustments import Selection
 from tallymark_documents.exports.rows import FEATURE_COLUMNS, TOTAL, Line, Lines, Rows, amount_text
 from tallymark_framing.turns import Turns
 from tallymark_protocol.messages import QuerySpend
@@ -173,9 +174,9 @@ class SplitRows:
             yield [self._unsplit(line) for own in by_account.values() for line in own]
         yield [*map(self._unsplit, adjustments)]
 
-    async def of_run(self, invoice: str) -> Lines:
-        """Settle the open adjustments by a run's invoices, and yield all that the run has settled."""
-        async for some in self._whole.of_run([], self._features, invoice):
+    async def of_selected(self, select: Selection) -> Lines:
+        """Yield some adjustments that are on no bill."""
+        async for some in self._whole.of_selected([], self._features, select):
             yield [*map(self._unsplit, some)]
 
     def _split_accounts(

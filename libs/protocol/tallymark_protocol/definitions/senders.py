@@ -16,8 +16,13 @@ from tallymark_protocol.periods.zones import ZoneTable
 
 # The property of a report log's events with the end of the reported time, in seconds.
 REPORT_END: Final = "end"
+# The property with the reason why a report isn't sent, and how that reason begins if a bill or a document
+# carries the report's usage. The id of the adjustment follows.
+REPORT_UNSENT: Final = "reason"
+CARRIED: Final = "carried "
+ID_PREFIX: Final = "snd_"  # of senders
 # The properties of a report log's events that say nothing about a customer.
-IMPERSONAL_KEYS: Final = frozenset({"step", REPORT_END, "time", "payer", "reason"})
+IMPERSONAL_KEYS: Final = frozenset({"step", REPORT_END, "time", "payer", REPORT_UNSENT})
 SenderKind = Literal["stripe", "cloudevents"]  # what a sender's address takes
 KINDS: Final[tuple[SenderKind, ...]] = get_args(SenderKind)
 ReportTime = Literal["end", "start"]  # which second of an hour reports about it carry

@@ -11,7 +11,16 @@ from typing import Literal
 from tallymark_protocol.definitions.features import grants_metric
 from tallymark_protocol.messages.balances import BalancesRead, BillState
 from tallymark_protocol.messages.base import Consistency, LongList, Message, ShortList, ShortMap, Text
-from tallymark_protocol.messages.calls import Accounts, Call, ManyRows, Metrics, NodeCall, QueryCall, Rule
+from tallymark_protocol.messages.calls import (
+    Accounts,
+    Call,
+    Callers,
+    ManyRows,
+    Metrics,
+    NodeCall,
+    QueryCall,
+    Rule,
+)
 from tallymark_protocol.messages.corrections import AdjustmentLine, LineSource
 from tallymark_protocol.messages.feature_lines import FeatureLine, PlanLine
 from tallymark_protocol.messages.line_fields import Description, LineKey, Quantity
@@ -166,6 +175,67 @@ class ClosingResult(Message, frozen=True):
     offsets: dict[int, int] = {}  # of the step `begin`, by partition
     is_new: bool = True  # False: there was nothing to do
     began_ns: dict[int, int] = {}  # of the step `begin`, by partition the time of its log
+
+
+# ---------------------------------------------------------------- for the carriers of adjustments (ADR 82)
+
+
+class FinalLinesGet(Call, QueryCall, frozen=True, tag="final_lines_get"):
+    """Ask for the closed or sealed lines that have an account's events of a range of time.
+
+    The query node first makes the adjustments that are due. The answer is a FinalLines.
+    """
+
+    metric_code: Text  # of a feature: that of its overage
+    account_id: int
+    start_ns: int
+    end_ns: int
+
+    rule = Callers.NODES
+
+
+class BilledRange(Message, frozen=True):
+    """The time in which an account's events count for a line."""
+
+    account_id: int
+    start_ns: int
+    end_ns: int
+
+
+class FinalTotal(Message, frozen=True):
+    """A closed or sealed line of a metric or a feature, with its adjustments."""
+
+    account_id: int  # that pays
+    source: LineSource
+    start_ns: int
+    end_ns: int
+    closed_ns: int  # 0: the line is only sealed
+    payable: bytes  # 16 bytes: the line's total; of a feature, its payable overage
+    ranges: list[BilledRange]
+    adjustments: list[AdjustmentLine]
+    as_of: int  # of the read, in the partition of `account_id`
+
+
+class FinalLines(Message, frozen=True):
+    """The answer to FinalLinesGet."""
+
+    lines: list[FinalTotal]
+    is_changing: bool = False  # whether the lines, or some of their adjustments, are missing: ask again
+
+
+class AdjustmentsRestate(Call, QueryCall, frozen=True, tag="adjustments_restate"):
+    """Give parts of an account's adjustments other carriers, all or none. The answer is a BillsChanged.
+
+    The store refuses the account if one of `read` has changed.
+    """
+
+    account_id: int
+    read: LongList[AdjustmentLine]
+    # These have the same sums as `read`. One with an id replaces that adjustment, and one without is new.
+    adjustments: LongList[AdjustmentLine]
+    as_of: int | None = None  # also refuse if a review or another such call has come since this offset
+
+    rule = Callers.NODES
 
 
 # ---------------------------------------------------------------- between query nodes and stores
@@ -323,8 +393,17 @@ class StoreBills(NodeCall, frozen=True, tag="store_bills"):
     """A call about bills for the leader of a partition."""
 
     partition: int
-    call: BillsRead | BalancesRead | CreditsRead | ReviewFlagsGet | OpenSince | BillsStore | BillsChange
+    call: (
+        BillsRead
+        | BalancesRead
+        | CreditsRead
+        | ReviewFlagsGet
+        | OpenSince
+        | BillsStore
+        | BillsChange
+        | AdjustmentsRestate
+    )
     consistency: Consistency = Consistency.LEADER
 
 
-BillsCall = QueryBills | BillsReview | ClosingStep
+BillsCall = QueryBills | BillsReview | ClosingStep | FinalLinesGet | AdjustmentsRestate

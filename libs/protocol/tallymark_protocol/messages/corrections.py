@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from tallymark_protocol.errors import NotAllowedError
 from tallymark_protocol.messages.base import LongList, Message, ShortList, ShortMap, Text
-from tallymark_protocol.messages.calls import Call, Change, ManyRows, Metrics, NodeCall, Rule
+from tallymark_protocol.messages.calls import Call, CallOrder, Change, ManyRows, Metrics, NodeCall, Rule
 from tallymark_protocol.messages.events import EventRecord
 from tallymark_protocol.messages.feature_lines import PlanLine
 from tallymark_protocol.messages.line_fields import Added, Description, LineKey, Quantity
@@ -227,6 +227,11 @@ class AdjustmentLine(AdjustmentInfo, frozen=True):
     # The differences in the bill's plan lines: either in their quantities, or in the usage of one feature.
     plans: Quantity[list[PlanLine]] = []
     is_after_terms: Description[bool] = False  # whether the period ends after `LogRules.terms_ns`
+    # The next two fields are stored from rules version 15 on (ADR 82).
+    # A range with the event times of all usage that has changed. None: the range isn't known.
+    changed: Added[Description[tuple[int, int] | None]] = None
+    # True if a sender has settled it right before its report. The sender reopens it if that report fails.
+    is_claim: Added[Description[bool | None]] = None
 
     @property
     def withheld(self) -> int:
@@ -267,6 +272,33 @@ class AdjustmentSettle(Call, frozen=True, tag="adjustment_settle"):
         subject = f"{self.settlement.way.replace('_', ' ')} {self.settlement.reference}"
         accounts = [] if self.account_id is None else [self.account_id]
         return Change(None, subject, [self.metric_code], accounts, "settle", identity=subject)
+
+
+class UnsentList(Call, ManyRows, frozen=True, tag="unsent_list"):
+    """Ask for the adjustments that senders have settled and not reported. The answer is an AdjustmentsPage.
+
+    If a sender has reported a part of an adjustment, the answer has the other part, under the same id.
+    """
+
+    metric_code: Text
+    account_id: int | None = None
+
+    rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.ONE)
+
+    def _check_accounts(self, permissions: Permissions) -> None:
+        check_subject(permissions, self.metric_code, self.account_id)
+
+
+class UnsentReopen(UnsentList, frozen=True, tag="unsent_reopen"):
+    """Reopen adjustments that `UnsentList` returns. The answer is an AdjustmentsPage with them."""
+
+    ids: LongList[Text] | None = None  # None: all
+
+    rule = Rule(Right.MANAGE, metrics=Metrics.ONE)
+
+    def _change(self) -> Change:
+        accounts = [] if self.account_id is None else [self.account_id]
+        return Change(None, "", [self.metric_code], accounts, "reopen", order=CallOrder())
 
 
 class AdjustmentsPage(Message, frozen=True):

@@ -7,7 +7,8 @@ instances that may deliver to webhooks.
 
 A run scans all accounts, and reports the usage that is due: to Stripe (`stripe`), or to another endpoint
 (`cloudevents`). The sender also polls Stripe for reports that it rejected after accepting them, and for
-billing periods, by which the sender lists the reports that are on no invoice (`invoicing`).
+billing periods, by which the sender lists the reports that are on no invoice (`invoicing`). Before it
+reports a change of a closed bill, it claims the adjustment (`runs.carriers`).
 
 `usage` reads usage and the report log, `outlets` posts reports, and `records` defines the coordinator's
 records. The time spans to scan (`spans`) and the status figures (`tally`) are pure.
@@ -214,16 +215,25 @@ class Senders:
     async def _end(self, sender_ids: Sequence[str]) -> None:
         """Stop the reporters of some senders."""
         tasks = [self._tasks.pop(sender_id)[1] for sender_id in sender_ids]
-        reporters = [self.running[sender_id] for sender_id in sender_ids if sender_id in self.running]
-        for one in reporters:
+        reporters = {
+            sender_id: self.running[sender_id] for sender_id in sender_ids if sender_id in self.running
+        }
+        for one in reporters.values():
             one.end()
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(within_deadline(_FINISH_S)):
-                    for one in reporters:
+                    for one in reporters.values():
                         await one.idle.wait()
         finally:
             await stop_tasks(*tasks)
+        for sender_id in reporters.keys() - self._senders.records.keys():
+            try:
+                await reporters[sender_id].claims.end()
+            except TallymarkError as error:
+                _log.warning(
+                    "the deleted sender %s may have left unsent adjustments: %s", sender_id, error.message
+                )
 
     # ------------------------------------------------------------ one sender
 

@@ -36,6 +36,7 @@ from tallymark_alerts.webhooks.addresses import check_url
 from tallymark_protocol import limits
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.definitions.senders import (
+    ID_PREFIX,
     LATE_CHOICES,
     REPORT_TIMES,
     SenderKind,
@@ -426,12 +427,12 @@ def id_of(kind: SenderKind, url: str, metric_uid: int, event_name: str, name: st
     """
     is_test = KINDS[kind].is_test_secret(secret)
     what = msgspec.msgpack.encode([kind, url, metric_uid, event_name, name, is_test])
-    return "snd_" + hashlib.blake2b(what, digest_size=8).hexdigest()
+    return ID_PREFIX + hashlib.blake2b(what, digest_size=8).hexdigest()
 
 
 def is_id(sender_id: str) -> bool:
     """Return whether a text can be a sender's id."""
-    name = sender_id.removeprefix("snd_")
+    name = sender_id.removeprefix(ID_PREFIX)
     return name != sender_id and len(name) == 16 and all(one in "0123456789abcdef" for one in name)
 
 

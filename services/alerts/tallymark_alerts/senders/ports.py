@@ -9,6 +9,7 @@ from typing import NamedTuple, Protocol
 from tallymark_alerts.senders.invoicing.uninvoiced import Reasons
 from tallymark_alerts.senders.payers import Payers
 from tallymark_alerts.senders.report_log import NO_REPORTS, Filed, PlannedReport, Refusal, ReportCounts, Step
+from tallymark_protocol.messages import AdjustmentLine, AdjustmentsRestate, FinalLines
 from tallymark_protocol.periods.instants import Period
 
 
@@ -143,6 +144,30 @@ class SenderUsage(Protocol):
 
     async def uninvoiced(self, span: Period) -> dict[int, Used]:
         """Return by account the sum of that list in a span of time."""
+        ...
+
+    async def adjustments(self, *, only_open: bool) -> list[AdjustmentLine]:
+        """Return the adjustments of the reported metric."""
+        ...
+
+    def billed_to(self, account_id: int) -> list[int]:
+        """Return an account, and the accounts that were ever joined into it, as of the last `totals`."""
+        ...
+
+    async def final_lines(self, account_id: int, span: Period) -> FinalLines:
+        """Return the closed or sealed lines that have an account's events of a span."""
+        ...
+
+    async def stored_before(self, account_id: int, span: Period, before_ns: int) -> int | None:
+        """Return the usage of a span whose events were stored before an instant; None if they are gone."""
+        ...
+
+    async def restate(self, call: AdjustmentsRestate) -> bool:
+        """Give parts of adjustments other carriers. Return False if they have changed since their read."""
+        ...
+
+    async def has_usage_sender(self) -> bool:
+        """Return whether a sender that isn't paused reports the usage of the reported metric."""
         ...
 
 

@@ -23,6 +23,9 @@ usage minus that sum is **due**.
 A **deferred** report carries a time in a later billing period (ADR 61). Its plan stays in the hour of its
 usage. A **pointer** is stored with the plan, so that the reports of that billing period can be found: an
 event with the report's time, the value 0 and the id `<hour>/<n>/to/<time>`.
+
+Usage that a bill or a document has **carried** as an adjustment is recorded like a sent report, so that it
+isn't due (ADR 82). The endpoint never gets it.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from tallymark_protocol.definitions.senders import REPORT_END, ledger_code
+from tallymark_protocol.definitions.senders import CARRIED, REPORT_END, REPORT_UNSENT, ledger_code
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_protocol.limits import VALUE_MAX
 from tallymark_protocol.model import AggType, DeliveryMode, DimensionFilter, Event, MetricSchema, PeriodType
@@ -45,7 +48,6 @@ TIME: Final = "time"  # that the endpoint gets, in seconds; without it the last 
 CUSTOMER: Final = "customer"  # whom the report named; in a rejection: whom Stripe doesn't know
 PAYER: Final = "payer"  # the account that the report named: its number, or "own"
 CAUSE: Final = "cause"  # why a report was rejected
-UNSENT: Final = "reason"  # the property that stores `PlannedReport.unsent`
 _POINTER: Final = re.compile(r"(\d{1,10})/\d+/to/\d+")
 _CAUSE_CHARACTERS_MAX: Final = 200
 
@@ -106,8 +108,13 @@ class PlannedReport(NamedTuple):
     payer: int | None = None  # the account that all attempts name; None in report logs of earlier releases
     is_repeat: bool = False  # whether a later run has found that the endpoint had the report already
     # Set if the report is too old for Stripe and can't be deferred: the reason with which it is listed as
-    # uninvoiced. Such a report counts as sent, although no request is made.
+    # uninvoiced. Such a report counts as sent, although no request is made. So does one that is `carried`.
     unsent: str = ""
+
+    @property
+    def carried(self) -> str:
+        """The id of the adjustment with which a bill or a document has carried the amount; else ""."""
+        return self.unsent.removeprefix(CARRIED) if self.unsent.startswith(CARRIED) else ""
 
     @property
     def is_deferred(self) -> bool:
@@ -217,7 +224,7 @@ def event_of(
             CUSTOMER: plan.customer,
             TIME: str(plan.time_ns // SECOND_NS or ""),
             PAYER: payer,
-            UNSENT: plan.unsent,
+            REPORT_UNSENT: plan.unsent,
         }
         properties |= {key: text for key, text in said.items() if text}
     value = {Step.PLANNED: plan.amount, Step.WITHDRAWN: -plan.amount, Step.REJECTED: -plan.amount}.get(
@@ -283,7 +290,7 @@ def plan_of(event_id: object, event: Event, stored_ns: int) -> PlannedReport | N
         customer,
         time_ns,
         payer,
-        unsent=event.properties.get(UNSENT, ""),
+        unsent=event.properties.get(REPORT_UNSENT, ""),
     )
 
 

@@ -31,15 +31,25 @@ from tallymark_alerts.senders.report_log import (
     events_of,
     filed_in,
 )
-from tallymark_protocol.definitions.senders import ledger_code, reported_metric, uninvoiced_code
+from tallymark_protocol.definitions.senders import (
+    ledger_code,
+    reported_metric,
+    uninvoiced_code,
+    withheld_metric,
+)
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_protocol.limits import SENDER_AGE_DAYS_MAX
 from tallymark_protocol.messages import (
+    AdjustmentLine,
+    AdjustmentsRestate,
     BeginsResult,
     BillingGet,
     BillingResult,
+    BillsChanged,
     CorrectionList,
     CorrectionsPage,
+    FinalLines,
+    FinalLinesGet,
     JoinInfo,
     JoinList,
     JoinsResult,
@@ -294,7 +304,8 @@ class ClusterUsage:
         entries = await self._entries(account_id, hours)
         if earlier := deferred_from(entries, hours.start_ns):
             entries += await self._entries(account_id, earlier)
-        return [one for one in filed_in(entries) if span.start_ns <= one.plan.usage_ns < span.end_ns]
+        reports = [one for one in filed_in(entries) if not one.plan.carried]
+        return [one for one in reports if span.start_ns <= one.plan.usage_ns < span.end_ns]
 
     async def _entries(self, account_id: int, span: Period) -> list[tuple[object, Event, int]]:
         events = self._client.list_events(
@@ -358,6 +369,54 @@ class ClusterUsage:
             rows = self._listed(span, uninvoiced_code(self._sender_id))
             return {row.account_id: Used(row.account, row.value.sum) async for row in rows}
         return {}
+
+    async def adjustments(self, *, only_open: bool) -> list[AdjustmentLine]:
+        """Return the adjustments of the reported metric."""
+        code = reported_metric(self._sender.metric_code)
+        found = await internal.adjustment_lines(
+            self._client.adjustments, code, None, TIMEOUT_S, only_open=only_open
+        )
+        return [one for one in found if one.settlement is None or not only_open]
+
+    def billed_to(self, account_id: int) -> list[int]:
+        """Return an account, and the accounts that were ever joined into it, as of the last `totals`."""
+        joined = (
+            one for one, terms in self._terms.items() if any(term.into_id == account_id for term in terms)
+        )
+        return [account_id, *joined]
+
+    async def final_lines(self, account_id: int, span: Period) -> FinalLines:
+        """Return the closed or sealed lines that have an account's events of a span."""
+        call = FinalLinesGet(self._sender.metric_code, account_id, span.start_ns, span.end_ns)
+        with _unless_too_old():
+            found: FinalLines = await internal.query(self._client, call, FinalLines, TIMEOUT_S)
+            return found
+        return FinalLines([])
+
+    async def stored_before(self, account_id: int, span: Period, before_ns: int) -> int | None:
+        """Return the usage of a span whose events were stored before an instant; None if they are gone."""
+        code, found = self._sender.metric_code, 0
+        try:
+            for own, sign in ((code, 1), (withheld_metric(code), -1))[: 1 + self._sender.is_overage]:
+                async for event in self._client.list_events(
+                    account_id, span.start_ns, span.end_ns, metric_code=own, timeout=TIMEOUT_S
+                ):
+                    if event.stored_at_ns <= before_ns:
+                        found += sign * (1 if self._sender.is_count else int(event.value))
+        except InvalidRequestError:
+            return None
+        return found
+
+    async def restate(self, call: AdjustmentsRestate) -> bool:
+        """Give parts of adjustments other carriers. Return False if they have changed since their read."""
+        changed: BillsChanged = await internal.query(self._client, call, BillsChanged, TIMEOUT_S)
+        return not changed.refused
+
+    async def has_usage_sender(self) -> bool:
+        """Return whether a sender that isn't paused reports the usage of the reported metric."""
+        code = reported_metric(self._sender.metric_code)
+        senders = await self._client.senders.list(timeout=TIMEOUT_S)
+        return any(one.metric_code == code and not one.paused for one in senders)
 
     def _listed(self, span: Period, code: str = "") -> AsyncIterator[AccountTotal]:
         """Return the totals of all accounts, by default of the sender's metric."""

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import math
-from contextlib import suppress
 from fractions import Fraction
 from typing import Final
 
-from tallymark import AlreadyExistsError, AsyncClient, Totals, internal
+from tallymark import AsyncClient, Totals, internal
 from tallymark.answers.corrections import change_of
 from tallymark_alerts.senders.ports import Used
 from tallymark_alerts.senders.records import Sender
@@ -19,11 +18,10 @@ from tallymark_protocol.messages import (
     JoinTerm,
     Settlement,
 )
-from tallymark_protocol.periods.instants import SECOND_NS, Period
+from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_protocol.rules.carriers import payable_of
 
-# By which a store's clock may be behind: no settlement is timed before the sender's start.
-_CLOCKS_NS: Final = 5 * SECOND_NS
 _READS_MAX: Final = 8  # of one account's overage, while its withheld part changes
 
 
@@ -128,7 +126,7 @@ def _grown(before: Fraction | int, totals: Totals) -> int:
 class AdjustmentUsage(ClusterUsage):
     """The usage reader for a sender of adjustments.
 
-    The sender settles each open one, which is usage of that moment from then on.
+    An adjustment that the sender has settled is usage of that moment (`runs.carriers`).
     """
 
     def __init__(self, sender_id: str, sender: Sender, client: AsyncClient) -> None:
@@ -141,21 +139,7 @@ class AdjustmentUsage(ClusterUsage):
         return [self._earlier[account_id]] if account_id in self._earlier else []
 
     async def take_corrections(self) -> int:
-        """Settle the open adjustments, unless the sender is paused.
-
-        Return 0: a settled adjustment never changes.
-        """
-        sender, code = self._sender, reported_metric(self._sender.metric_code)
-        if sender.paused or internal.server_ns(self._client) < sender.start_ns + _CLOCKS_NS:
-            return 0
-        found = await self._client.adjustments.list(code, timeout=TIMEOUT_S)
-        ids = [
-            one.id for one in found if not sender.account_ids or one.change.account_id in sender.account_ids
-        ]
-        if ids:
-            # A credit note has come first; the next run settles the others.
-            with suppress(AlreadyExistsError):
-                await self._client.adjustments.settle(code, ids, invoice=self._sender_id, timeout=TIMEOUT_S)
+        """Return 0: the usage of this sender changes only by its own claims."""
         return 0
 
     async def _settled(self, account_id: int | None, span: Period) -> list[AdjustmentLine]:
@@ -178,7 +162,7 @@ class AdjustmentUsage(ClusterUsage):
             known = found.get(change.account_id, Used(change.account))
             found[change.account_id] = Used(
                 change.account,
-                known.amount + _payable(one),
+                known.amount + payable_of(one),
                 known.events + 1,
                 has_negative=True,
                 withheld=known.withheld + one.withheld,
@@ -191,13 +175,9 @@ class AdjustmentUsage(ClusterUsage):
         for part, _ in await self._client.series(
             account_id, self._ledger, span, unit=unit, timeout=TIMEOUT_S
         ):
-            own = [_payable(one) for one in settled if part.start_ns <= one.settled_ns < part.end_ns]
+            own = [payable_of(one) for one in settled if part.start_ns <= one.settled_ns < part.end_ns]
             found.append((part, sum(own), len(own)))
         return found
-
-
-def _payable(line: AdjustmentLine) -> int:
-    return change_of(line.change).difference - line.withheld
 
 
 def usage_of(sender_id: str, sender: Sender, client: AsyncClient) -> ClusterUsage:

@@ -30,6 +30,7 @@ from tallymark_alerts.senders.report_log import (
 from tallymark_alerts.senders.runs.reporter import Reporter
 from tallymark_alerts.senders.stripe import meter_events
 from tallymark_alerts.senders.usage import ClusterUsage
+from tallymark_protocol.messages import FinalLines
 from tallymark_protocol.model import Event
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.periods.instants import Period
@@ -128,6 +129,14 @@ class MemoryUsage:
     async def take_corrections(self) -> int:
         """Return 0: this fake has no corrections with a name."""
         return 0
+
+    async def adjustments(self, *, only_open):
+        """Return nothing: no bill is closed."""
+        return []
+
+    async def final_lines(self, account_id, span):
+        """Return nothing: no bill is closed."""
+        return FinalLines([])
 
     def payers(self, account_id):
         """Return None: no account is joined."""

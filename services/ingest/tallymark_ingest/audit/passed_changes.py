@@ -68,4 +68,4 @@ def _lacks_entry(answer: Message) -> bool:
             return not answer.is_audited
         case CorrectionEffect():
             return answer.is_done
-    return isinstance(answer, AdjustmentsPage)
+    return isinstance(answer, AdjustmentsPage) and bool(answer.adjustments)

@@ -124,6 +124,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "bills explain": ["acme api_calls --period 2026-11"],
     "bills adjustments": ["--account acme"],
     "bills settle": ["api_calls --account acme --credit-note CN-1042"],
+    "bills reopen": ["--account acme"],
     "bills statement": ["acme api_calls --period 2026-11 --output acme.json"],
     "senders create": [
         "api_calls --event-name api_requests --late next_invoice",

@@ -92,6 +92,7 @@ _SUBCOMMANDS: Final[dict[click.Group, dict[str, click.Command]]] = {
         "explain": explain,
         "adjustments": statement.commands["difference"],
         "settle": statement.commands["settle"],
+        "reopen": statement.commands["reopen"],
         "statement": statement.commands["create"],
     },
     corrections: {"void": void, "amend": amend, "voided": voided, "loads": loads},

@@ -430,9 +430,8 @@ async def test_excess_that_becomes_payable_in_a_closed_bill_is_billed_once(shop,
     await shop.client.grant("acme", "api", 0, id="divides the month", starts_at=moment("01-10T00:00"))
     await shop.at(f"{day}T00:00")
     await shop.client.subscribe("acme", "metered", when=moment("01-06T00:00"))
-    assert await open_overage(shop) == 180 - sent
     await shop.at(f"{day}T01:00")
-    assert reported(shop) == sent
+    assert (reported(shop), await open_overage(shop)) == (sent, 180 - sent)
 
 
 async def adjusted_lines(shop):
@@ -476,7 +475,8 @@ async def test_a_sender_of_adjustments_reports_only_payable_overage(shop):
     await close_january(shop)
     await shop.use(7, when="02-04T13:00")
     await shop.at("02-06T00:00")
-    assert (reported(shop, "late"), (await shop.sender()).withheld.amount) == (0, 7)
+    (withheld,) = [one for one in (await shop.client.bill("acme", "2027-03")).adjustments if one.feature]
+    assert (reported(shop, "late"), withheld.change.difference, withheld.over_hard_limit) == (0, 7, 7)
     await shop.client.subscribe("acme", "metered", when=moment("02-01T00:00"))
     await shop.at("02-07T00:00")
     assert (reported(shop, "late"), await open_overage(shop)) == (57, 0)

@@ -37,12 +37,16 @@ class Endpoint(http.server.ThreadingHTTPServer):
 
     def __init__(self):
         reports = self.reports = {}
+        refused = self.refused = {}  # by account, how many of its reports were refused
 
         class Handler(http.server.BaseHTTPRequestHandler):
             def do_POST(self):
                 report = json.loads(self.rfile.read(int(self.headers["content-length"])))
-                reports[report["id"]] = report
-                self.send_response(204)
+                if report["subject"] in refused:
+                    refused[report["subject"]] += 1
+                else:
+                    reports[report["id"]] = report
+                self.send_response(422 if report["subject"] in refused else 204)
                 self.end_headers()
 
         super().__init__(("127.0.0.1", 0), Handler)
@@ -128,9 +132,45 @@ def test_a_sender_that_began_within_a_closed_month_settles_only_its_part(client,
     endpoint = send(month.start - 3 * DAY)
     client.close_bills(client.bill(code, "last").month, account=code)
     client.ingest([Event(code, code, 30, month.start - DAY), Event(code, code, 7, month.start - 20 * DAY)])
-    assert [one.total for one in client.bill(code).adjustments] == [7]
     endpoint.wait_for({code: 130})
+    assert [one.total for one in client.bill(code).adjustments] == [7]
     client.corrections.apply(client.corrections.preview(code, (at(-3), month.start), account=code), "all")
+    endpoint.wait_for({code: 0})
     assert [one.total for one in client.bill(code).adjustments] == [7, -107]
     client.corrections.revert(code, "all")
+    endpoint.wait_for({code: 130})
     assert [one.total for one in client.bill(code).adjustments] == [7, -107, 107]
+
+
+def wait_until(condition):
+    for _ in range(1_500):
+        if condition():
+            return
+        time.sleep(0.02)
+    raise AssertionError("the condition never held")
+
+
+def test_an_adjustment_that_an_address_refuses_stays_open(client, code, send):
+    month = client.accounts.set_billing(
+        code, day=(NOW - 2 * DAY).day, time_zone="UTC", since=f"{name_of(-3)}-01"
+    ).period
+    client.ingest(Event(code, code, 40, month.start - HOUR))
+    client.close_bills(client.bill(code, "last").month, account=code)
+    endpoint = send(NOW - 6 * DAY)
+    endpoint.wait_for({code: 40})
+    endpoint.refused[code] = 0
+    client.ingest(Event(code, code, 2, month.start - HOUR))
+    wait_until(lambda: endpoint.refused[code] and client.adjustments.list(code))
+    assert [one.total for one in client.bill(code).adjustments] == [2]
+
+
+def test_usage_that_moves_to_after_a_senders_start_is_credited_on_the_bill(client, code, send):
+    month = client.accounts.set_billing(
+        code, day=(NOW - 2 * DAY).day, time_zone="UTC", since=f"{name_of(-3)}-01"
+    ).period
+    client.ingest(Event(code, code, 100, month.start - 20 * DAY, id="early"))
+    client.close_bills(client.bill(code, "last").month, account=code)
+    client.void(code, code, id="early")
+    client.ingest(Event(code, code, 100, month.start - DAY))
+    send(month.start - 3 * DAY).wait_for({code: 100})
+    assert sum(one.total for one in client.bill(code).adjustments) == -100

@@ -7,8 +7,8 @@ differences       computes an adjustment: the line's current value, minus the cl
                   adjustments
 plan_differences  the same for plan lines
 reviews           finds the adjustments that are due
-senders           determines the part of an adjustment that a sender reports
+final_lines       reads closed lines and their adjustments for a sender
 call_parts        splits closed bills and adjustments into calls that a store accepts
-dependencies      reads joins, operations and senders from the coordinator
+dependencies      reads joins, operations and plans from the coordinator
 month_close       the steps that close a month
 """

@@ -9,15 +9,20 @@ import msgspec
 from tallymark_protocol.definitions.metrics import MetricRecord
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, NotAllowedError, UnavailableError
 from tallymark_protocol.messages import (
+    AdjustmentsRestate,
     BillInfo,
     BillsCall,
+    BillsChanged,
     BillsPage,
     BillsRead,
     BillsReview,
     ClosingStep,
+    FinalLines,
+    FinalLinesGet,
     Message,
     QueryBills,
     QueryStatement,
+    StoreBills,
     View,
 )
 from tallymark_protocol.periods.bill_periods import named_month
@@ -30,6 +35,7 @@ from tallymark_protocol.totals.bill_lines import is_empty
 from tallymark_protocol.values.identifiers import check_account_id
 from tallymark_query.bills.cursors import next_cursor, position_of
 from tallymark_query.bills.dependencies import Surroundings
+from tallymark_query.bills.final_lines import final_lines
 from tallymark_query.bills.month_close import Closing
 from tallymark_query.bills.reader import BillReader, Page
 from tallymark_query.bills.reviews import Reviews
@@ -70,6 +76,18 @@ class BillCalls:
     async def _close_month(self, call: ClosingStep, origin: Origin) -> Message:
         _check(call, origin, only_nodes=True)
         return await self._closing.step(call)
+
+    @handles
+    async def _answer_lines(self, call: FinalLinesGet, origin: Origin) -> FinalLines:
+        _check(call, origin, only_nodes=True)
+        uid = (await self._metric(call.metric_code)).uid
+        return await final_lines(call, uid, self._around, self._reader, self._reviews)
+
+    @handles
+    async def _restate(self, call: AdjustmentsRestate, origin: Origin) -> BillsChanged:
+        _check(call, origin, only_nodes=True)
+        partition = self._reader.partition_of(call.account_id)
+        return await self._around.asking.ask(partition, StoreBills(partition, call), BillsChanged)
 
     async def _review(self, call: BillsReview) -> None:
         if call.account_id is not None:

@@ -1,4 +1,4 @@
-"""Reads the coordinator state that bills depend on: joins, operations and senders."""
+"""Reads the coordinator state that bills depend on: joins, operations and plans."""
 
 from __future__ import annotations
 
@@ -7,13 +7,10 @@ from collections.abc import Callable
 from typing import Final
 
 from tallymark_protocol.rules.joins import JoinRecord, Joins
-from tallymark_query.bills.senders import Sender, SenderRecord
 from tallymark_runtime.catalogs.joins import JoinCatalog, all_joins
-from tallymark_runtime.catalogs.metrics import MetricCatalog
 from tallymark_runtime.catalogs.operations import OperationCatalog, shares_accounts
 from tallymark_runtime.catalogs.plans import PlanCatalog
-from tallymark_runtime.cluster.catalog import readable
-from tallymark_runtime.cluster.records import SENDERS, former_units_key
+from tallymark_runtime.cluster.records import former_units_key
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.stores.requests import Asking
 from tallymark_runtime.system.clock import Clock
@@ -38,13 +35,11 @@ class Surroundings:
         clock: Clock,
         asking: Asking,
         joins: JoinCatalog,
-        metrics: MetricCatalog,
     ) -> None:
         self.asking = asking
         self.clock = clock
         self.joins = joins
         self._coordinator = coordinator
-        self._metrics = metrics
         self._operations = OperationCatalog(coordinator, lambda: None)
         self._is_following = False  # the operations are followed only once a bill needs them
         self._plans: PlanCatalog | None = None  # created when a plan's name is first needed
@@ -109,20 +104,3 @@ class Surroundings:
         return {
             one for entry in others for account in entry.accounts for one in (account, *joins.payers(account))
         }.__contains__
-
-    async def senders(self) -> list[Sender]:
-        """Return the senders of usage."""
-        found = []
-        for item in (await self._coordinator.range(SENDERS)).items:
-            record = readable(SenderRecord, item)
-            metric = None if record is None else self._metrics.get(record.metric_code)
-            if record is not None and metric is not None:
-                found.append(
-                    Sender(
-                        item.key.removeprefix(SENDERS).decode(errors="replace"),
-                        record,
-                        metric,
-                        self._metrics.voids_of(record.metric_code),
-                    )
-                )
-        return found

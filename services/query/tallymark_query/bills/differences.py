@@ -6,7 +6,7 @@ Each is a closed line's current value, minus its closed value, minus its earlier
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from tallymark_protocol.arithmetic import int128
@@ -26,6 +26,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.messages.line_fields import key_of
 from tallymark_protocol.model import AggType
+from tallymark_protocol.rules.carriers import difference_of
 from tallymark_query.bills.plan_differences import feature_differences, quantity_adjustment
 
 _Group = tuple[tuple[int, str], ...]
@@ -49,7 +50,6 @@ def due_adjustments(
     sources: Mapping[int, LineSource],
     *,
     has_groups: bool,
-    sent: Container[int] = (),
     terms_ns: int = 0,
 ) -> Iterator[AdjustmentLine]:
     """Yield the adjustments of a bill that was read for a review, without ids and causes.
@@ -59,8 +59,6 @@ def due_adjustments(
         sources: by uid.
         has_groups: whether the present lines have the same dimension values as the closed ones; an erasure
             changes them.
-        sent: the uids of metrics with senders. Their unchanged lines are yielded too, because usage may have
-            moved between hours.
         terms_ns: earlier adjustments have no plan lines.
     """
     if bill.present is None:
@@ -94,14 +92,14 @@ def due_adjustments(
                 bill.account_id, source, key, (closed.get(key), present.get(key)), own, has_groups=has_groups
             )
         )
-        if found is not None and (source.is_feature or key.uid in sent or is_due(found)):
+        if found is not None and _is_due(found):
             yield found
     if (found := quantity_adjustment(bill)) is not None:
         yield found
 
 
-def is_due(line: AdjustmentLine) -> bool:
-    """Return whether a line of `due_adjustments` changes a bill."""
+def _is_due(line: AdjustmentLine) -> bool:
+    """Return whether an adjustment changes a bill."""
     assert line.details is not None, "a review has made the adjustment"
     return bool(
         line.details.source.is_feature or difference_of(line.change) or line.details.groups or line.plans
@@ -110,11 +108,6 @@ def is_due(line: AdjustmentLine) -> bool:
 
 def _key(line: UsageLine | FeatureLine) -> _Line:
     return _Line(*key_of(line))
-
-
-def difference_of(change: TotalChange) -> int:
-    """Return by how much a total grows."""
-    return int128.from_bytes(change.after or int128.ZERO) - int128.from_bytes(change.before or int128.ZERO)
 
 
 def _of_usage(

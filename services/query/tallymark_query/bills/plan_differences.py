@@ -106,37 +106,6 @@ def feature_differences(
     return _lines(sums, uid, period)
 
 
-def divided(parts: list[AdjustmentLine]) -> list[AdjustmentLine]:
-    """Divide the plan lines among the parts into which a sender has split a feature's adjustment.
-
-    Each part arrives with all the plan lines. Each part after the first takes its overage from the plan
-    lines, starting with the last line. The first part keeps the rest.
-    """
-    if len(parts) < 2 or not parts[0].plans:
-        return parts
-    rest, found = _sums(_terms(parts[0].plans)), []
-    uid, period = parts[0].uid, (parts[0].change.start_ns, parts[0].change.end_ns)
-    for part in parts[1:]:
-        after, before = (
-            int128.from_bytes(one or int128.ZERO) for one in (part.change.after, part.change.before)
-        )
-        hard = 0 if part.details is None else part.details.hard
-        own = [_Sum(line, [0, 0, 0]) for line, _ in rest]
-        for (_, figures), (_, moved) in zip(reversed(rest), reversed(own), strict=True):
-            taken = _within(hard, figures[2])
-            payable = _within(after - before - hard, figures[1] - figures[2])
-            moved[:] = 0, payable + taken, taken
-            figures[:] = [one - other for one, other in zip(figures, moved, strict=True)]
-            before, hard = before + payable + taken, hard - taken
-        found.append(replace(part, plans=_lines(own, uid, period)))
-    return [replace(parts[0], plans=_lines(rest, uid, period)), *found]
-
-
-def _within(amount: int, bound: int) -> int:
-    """Return the number between 0 and a bound that is nearest to an amount."""
-    return sorted((0, amount, bound))[1]
-
-
 def _terms(
     present: Sequence[PlanLine], closed: Sequence[PlanLine] = (), adjusted: Sequence[PlanLine] = ()
 ) -> list[_Term]:

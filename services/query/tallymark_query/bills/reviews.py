@@ -44,9 +44,7 @@ from tallymark_protocol.totals.bill_lines import joint_flag
 from tallymark_query.bills.call_parts import parts_of_adjustments
 from tallymark_query.bills.dependencies import Surroundings
 from tallymark_query.bills.differences import due_adjustments
-from tallymark_query.bills.plan_differences import divided
 from tallymark_query.bills.reader import BillReader, Page
-from tallymark_query.bills.senders import SentParts
 from tallymark_runtime.server.connection import with_deadline
 from tallymark_runtime.system.tasks import stop_tasks
 
@@ -264,24 +262,19 @@ class _Review:
         self, page: Page, flags: ReviewFlag | Mapping[int, ReviewFlag], bills: list[BillInfo]
     ) -> list[AdjustmentLine]:
         sources, erased = {source.uid: source for source in page.stored.sources}, set(page.stored.erased)
-        around, found = self._around, []
-        senders = await around.senders() if any(bill.present is not None for bill in bills) else []
-        sent = {sender.record.metric_uid for sender in senders}
-        parts = SentParts(
-            senders,
-            around.asking,
-            self._reader.partition_count,
-            self._joins,
-            now_ns=around.clock.now_ns(),
-            terms_ns=page.stored.terms_ns,
-        )
-        turns = Turns()
+        found, turns = [], Turns()
         for bill in bills:
-            has_groups, terms_ns = bill.account_id not in erased, page.stored.terms_ns
-            for line in due_adjustments(bill, sources, has_groups=has_groups, sent=sent, terms_ns=terms_ns):
+            has_groups = bill.account_id not in erased
+            for line in due_adjustments(bill, sources, has_groups=has_groups, terms_ns=page.stored.terms_ns):
                 flag = flags if isinstance(flags, ReviewFlag) else flags[bill.account_id]
-                caused = msgspec.structs.replace(line, correction=flag.correction, is_revert=flag.is_revert)
-                found += divided(await parts.settled(caused, flag, bill))
+                # Only the store has the flag that covers all changes, and only for an account without joins.
+                is_joined = bill.account_id in self._joins.accounts
+                changed = None if is_joined else (line.change.start_ns, line.change.end_ns)
+                found.append(
+                    msgspec.structs.replace(
+                        line, correction=flag.correction, is_revert=flag.is_revert, changed=changed
+                    )
+                )
             await turns.step()
         return found
 

@@ -57,6 +57,7 @@ Every log begins with version 1. Each later version applies from its first offse
   Prorated changes add up before their sum is rounded (`ledger.rules.prorated_grants`).
   The allowance for a window's unpaid rest doesn't roll over (`ledger.grants.windows`).
   Billing days, and the anchors and trials' ends that depend on other calls, follow from the facts (ADR 80).
+  An adjustment may be divided or reopened, and knows the times of its usage (ADR 82).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts
 get names and positions that no alert in the lost part had. After a backup is restored, the periods that were
@@ -136,6 +137,7 @@ V15_EXACT_PRORATION: Final = 15
 V15_SHED_SHORTENED_MONTHS: Final = 15  # the recount that cuts a month short can also shed that month
 V15_LONG_CAP_WINDOWS: Final = 15  # counts follow a month that a new anchor or zone has made longer
 V15_DERIVED_BILLINGS: Final = 15  # billing days follow from the facts of subscriptions
+V15_CARRIERS: Final = 15  # the log may contain `Restated` records
 VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 

@@ -33,6 +33,8 @@ from tallymark_alerts.senders.report_log import (
     identifier_of,
     next_plan,
 )
+from tallymark_alerts.senders.runs.carriers.adjustment_claims import AdjustmentClaims
+from tallymark_alerts.senders.runs.carriers.usage_claims import UsageClaims
 from tallymark_alerts.senders.runs.clock_stops import ClockStops
 from tallymark_alerts.senders.runs.credits import WaitingCredits, unchanged_credits
 from tallymark_alerts.senders.runs.dispatch import Dispatch
@@ -42,6 +44,7 @@ from tallymark_alerts.senders.runs.survey import Surveyed, Surveyor
 from tallymark_alerts.senders.spans import DELAY_NS, ScanSpan
 from tallymark_alerts.senders.stripe.rejections import take_back
 from tallymark_alerts.senders.tally import Tally
+from tallymark_protocol.definitions.senders import reported_metric
 from tallymark_protocol.errors import TallymarkError
 from tallymark_protocol.periods.boundaries import hour_of
 from tallymark_protocol.periods.instants import Period
@@ -52,8 +55,8 @@ from tallymark_runtime.system.clock import Clock
 FEW: Final = 50  # accounts that are asked for one by one; of more, all are read at once
 REPORTS_MAX: Final = 100  # of an account in one run, beyond the first ones of its hours
 # The most passes of a run: one takes late reports back, one defers their usage, and one reports the credits
-# that waited for this usage.
-_PASSES_MAX: Final = 3
+# that waited for this usage. One more follows a change of what bills carry.
+_PASSES_MAX: Final = 4
 
 
 def lanes_of(accounts: Iterable[int], customers: Mapping[int, str | None]) -> deque[deque[int]]:
@@ -86,6 +89,7 @@ class Reporter:
         tally: what the last scan of all accounts has found, less what was reported since. It is complete at
             any moment.
         trouble: why the last run has failed; "" if it hasn't.
+        claims: the sender's part of the adjustments.
         idle: set while no run is in progress.
     """
 
@@ -123,6 +127,11 @@ class Reporter:
         self._month_ends: dict[int, list[int]] = {}  # by account, for the hours of this run
         self._undone: set[int] = set()  # accounts for which this run has left work undone
         self._credits = WaitingCredits()
+        self.claims = (
+            UsageClaims(sender_id, sender, zone, usage, clock)
+            if reported_metric(sender.metric_code) == sender.metric_code
+            else AdjustmentClaims(sender_id, sender, zone, usage, clock, self._reportable_customer)
+        )
 
     def _identifier(self, plan: PlannedReport) -> str:
         return identifier_of(self._sender_id, self._sender.ledger_uid, plan)
@@ -201,7 +210,9 @@ class Reporter:
         try:
             for _ in range(_PASSES_MAX):
                 await self._run(corrections, sender_count)
-                if self._dispatch.is_halted or not self._feedback.needs_rerun:
+                if not self.claims.needs_rerun and (
+                    self._dispatch.is_halted or not self._feedback.needs_rerun
+                ):
                     break
             return self.tally
         finally:
@@ -226,6 +237,7 @@ class Reporter:
             await self._refusals.learn(surveyed, tally)
         await self._feedback.prepare(tally, has_work=self._has_work(work, tally), sender_count=sender_count)
         self._dispatch.is_halted |= self.is_paused
+        await self.claims.prepare(work, tally)
         self._credits.skip(
             tally, work, lambda one: self._dispatch.is_halted or self._feedback.credit_waits(one)
         )
@@ -384,11 +396,10 @@ class Reporter:
                     is_done = False
                     continue
                 hour = hour._replace(logged=hour.logged._replace(ended=hour.logged.planned))
-            if (
-                customer is not None
-                and not scan.is_old
-                and (cuts := self._cuts(account_id, customer, hour.span))
-            ):
+            cuts = self.claims.cuts(account_id, hour.span)
+            if customer is not None and not scan.is_old:
+                cuts = sorted({*cuts, *self._cuts(account_id, customer, hour.span)})
+            if customer is not None and cuts:
                 if not await self._report_parts(account_id, customer, hour.span, cuts):
                     is_done = False
                     continue
@@ -425,6 +436,13 @@ class Reporter:
             return None
         is_held = self._dispatch.is_held(account_id, customer) or account_id in self._refusals.unreadable
         return None if is_held else customer
+
+    def _reportable_customer(self, account_id: int, name: str) -> str | None:
+        """As `_customer`, for an account that may have nothing due."""
+        customer = self._feedback.customer(account_id, name)
+        if customer is None or self._feedback.is_shared(customer):
+            return None
+        return None if self._dispatch.is_held(account_id, customer) else customer
 
     async def _learn_month_ends(self, scan: ScanSpan, account_id: int, hours: Sequence[UsageSpan]) -> None:
         """Find the ends of the payer's billing months that fall inside one of `hours`, as in India."""
@@ -491,6 +509,8 @@ class Reporter:
             planned.append(hour)
         if not plans:
             return []
+        if not await self.claims.claim(plans):
+            return None
         written = await self._usage.write([(plan, Step.PLANNED) for plan in plans])
         steps: list[tuple[PlannedReport, Step]] = []
         is_well = await self._dispatch.wait_backed_up() and await self._feedback.credits_fit(plans)
@@ -512,7 +532,9 @@ class Reporter:
                     steps.append((plan, Step.WITHDRAWN))
         await self._record(steps)
         if not is_well:
+            await self.claims.reopen(plans)
             return None
+        self.claims.note_sent(plans)
         self._dispatch.pace.widen_hours()
         after = [hour.after(plan) for hour, plan in zip(planned, plans, strict=True)]
         return [hour for hour in after if hour.due]
@@ -520,7 +542,7 @@ class Reporter:
     async def _record(self, steps: Sequence[tuple[PlannedReport, Step]], *, resent_ns: int = 0) -> None:
         """Store the outcomes of reports. If that fails, halt the run: further reports might stay open too."""
         try:
-            sent = [plan for plan, step in steps if step is Step.SENT]
+            sent = [plan for plan, step in steps if step is Step.SENT and not plan.carried]
             await self._feedback.note_sent(sent, self._clock.now_ns(), resent_ns=resent_ns)
             await self._usage.write(steps)
         except TallymarkError:

@@ -96,6 +96,13 @@ class Settling(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     invoice: str | None = None
 
 
+class Reopening(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The unsent adjustments to reopen."""
+
+    ids: list[str] | None  # null: all unsent adjustments.
+    account: str | None = None
+
+
 async def _terms(context: ApiContext, code: str, choice: EventChoice) -> CorrectionTerms:
     if not choice.has_period:
         raise InvalidRequestError("name a period, or from and to")
@@ -236,6 +243,29 @@ async def settle_adjustments(context: ApiContext, call: Call) -> Answer:
     )
     document = await _adjustments(context, found)
     return Answer(200, msgspec.structs.replace(document, lacks_backup=found.lacks_backup or msgspec.UNSET))
+
+
+@ROUTES.add("GET", f"{_ADJUSTMENTS}/unsent", {200: AdjustmentsOut}, _LISTING, params=OfAccount)
+async def list_unsent_adjustments(context: ApiContext, call: Call) -> Answer:
+    """List unsent adjustments.
+
+    Returns the adjustments that a sender has settled and not reported. They are on no bill.
+    """
+    account = values.account_or_all(call.params.account)
+    found = await context.client.adjustments.unsent(call.path["code"], account=account)
+    return Answer(200, await _adjustments(context, found))
+
+
+@ROUTES.add("POST", f"{_ADJUSTMENTS}/reopen", {200: AdjustmentsOut}, _BY_DOCUMENT, body=Reopening)
+async def reopen_adjustments(context: ApiContext, call: Call) -> Answer:
+    """Reopen unsent adjustments.
+
+    They go on the next bill, unless you settle them with a credit note or an invoice.
+    """
+    wanted: Reopening = call.document
+    account = values.account_or_all(wanted.account)
+    found = await context.client.adjustments.reopen(call.path["code"], wanted.ids, account=account)
+    return Answer(200, await _adjustments(context, found))
 
 
 async def _decimals(context: ApiContext, change: TotalChange) -> int | None:

@@ -14,6 +14,7 @@ from tallymark import InvalidRequestError
 from tallymark_api.requests.large_responses import check_size
 from tallymark_api.requests.route import Answer, ApiContext, Call, Permit, Routes
 from tallymark_documents.exports import rows as exports
+from tallymark_documents.exports.adjustments import Selection, reported_by_senders
 from tallymark_documents.exports.plans import PlanRows
 from tallymark_documents.exports.splits import SplitRows
 from tallymark_documents.periods import RangeParams, period_of
@@ -41,6 +42,9 @@ class ExportParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     # Comma-separated dimensions, each of which gets a column. With `feature`, also `metric` and `day`:
     # the rows then have only the amount used.
     group_by: str | None = None
+    # Add a row for each adjustment that a sender has reported while the bill was running. Don't invoice these
+    # rows. The exports of all months then add up to what was used.
+    reported: Literal["true", "false"] = "false"
 
 
 def _metrics(call: Call) -> list[str] | None:
@@ -76,6 +80,7 @@ async def export(context: ApiContext, call: Call) -> Answer:
     rows = exports.Rows(client, period, by, has_hard=has_hard, has_debt=params.debt == "true")
     columns: Sequence[str] = [*exports.METRIC_COLUMNS, *by]
     sources: list[Callable[[], exports.Lines]]
+    of_selected: Callable[[Selection], exports.Lines]
     if has_plans and params.metric is not None:
         raise InvalidRequestError("plans and metrics have different columns: ask for two files")
     if has_hard and params.feature is None:
@@ -88,16 +93,18 @@ async def export(context: ApiContext, call: Call) -> Answer:
         features = [] if params.feature is None else [params.feature]
         plans = PlanRows(client, period, features)
         columns, codes, sources = plans.columns, [*map(grants_metric, features)], [plans.of_bills]
+        of_selected = plans.of_selected
     elif params.feature is not None:
         if params.metric is not None:
             raise InvalidRequestError("features and metrics have different columns: ask for two files")
         columns = rows.feature_columns
         codes = [grants_metric(params.feature)]
         sources = [partial(rows.of_features, [params.feature])]
+        of_selected = partial(rows.of_selected, [], [params.feature])
         if by:
             covered = None if call.permissions.metrics is None else sorted(call.permissions.metrics)
             split = SplitRows(client, period, [params.feature], by, covered=covered)
-            columns, sources = split.columns, [split.of_bills]
+            columns, sources, of_selected = split.columns, [split.of_bills], split.of_selected
     else:
         schemas = (
             await exports.countable(client)
@@ -107,6 +114,9 @@ async def export(context: ApiContext, call: Call) -> Answer:
         exports.check_dimensions(schemas, by)
         codes = [schema.code for schema in schemas]
         sources = [partial(rows.of_metrics, schemas, are_all=params.metric is None)]
+        of_selected = partial(rows.of_selected, schemas, [])
+    if params.reported == "true":
+        sources.append(partial(of_selected, partial(reported_by_senders, client, period)))
     return await csv_answer(context, columns, codes, sources)
 
 

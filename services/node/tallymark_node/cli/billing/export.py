@@ -78,6 +78,13 @@ OUTPUT: Final = click.option(
     help="Add a row for each open adjustment, and mark it as settled by the invoice run RUN, such as "
     "2026-12.",
 )
+@click.option(
+    "--reported",
+    "has_reported",
+    is_flag=True,
+    help="Add a row for each adjustment that a sender has reported while the bill was running. Don't invoice "
+    "these rows.",
+)
 @OUTPUT
 @client_command
 async def export(
@@ -90,6 +97,7 @@ async def export(
     has_debt: bool,
     by: tuple[str, ...],
     invoice: str | None,
+    has_reported: bool,
     output: Path | None,
 ) -> None:
     """Export the lines of all bills of PERIOD, for invoicing.
@@ -109,7 +117,10 @@ async def export(
     An adjustment on a closed bill is a row with the earlier period and the differences. With --adjustments,
     the column `adjustment` holds its id. Exporting again with the same RUN repeats the adjustments that the
     run settled, and they appear on no bill.
+
+    With --reported, the exports of all months add up to what was used.
     """
+    from tallymark_documents.exports.adjustments import Selection, reported_by_senders, settled_by_run
     from tallymark_documents.exports.plans import PlanRows
     from tallymark_documents.exports.rows import (
         METRIC_COLUMNS,
@@ -148,8 +159,10 @@ async def export(
             partial(rows.of_features, features),
         ]
         columns = [*(rows.feature_columns if features else METRIC_COLUMNS), *by]
+        selections: list[Selection] = [partial(reported_by_senders, client, wanted)] * has_reported
         if invoice is not None:
-            lines.append(partial(rows.of_run, schemas, features, invoice))
+            selections.append(partial(settled_by_run, client, invoice))
+        lines += [partial(rows.of_selected, schemas, features, one) for one in selections]
         if has_plans or (features and by):
             parts = (
                 PlanRows(client, wanted, features, has_ids=invoice is not None)
@@ -157,8 +170,7 @@ async def export(
                 else SplitRows(client, wanted, features, by, has_ids=invoice is not None)
             )
             lines, columns, rows.states = [parts.of_bills], [*parts.columns], parts.states
-            if invoice is not None:
-                lines.append(partial(parts.of_run, invoice))
+            lines += [partial(parts.of_selected, one) for one in selections]
         if invoice is not None:
             columns.append(_ADJUSTMENT)
         decimals = max([DECIMALS_MAX, *(schema.total_decimals for schema in schemas)])

@@ -1,4 +1,4 @@
-"""`tallymark bills statement`, `adjustments` and `settle`, and `tallymark check statement`.
+"""`tallymark bills statement`, `adjustments`, `settle` and `reopen`, and `tallymark check statement`.
 
 The commands are defined in the hidden group `tallymark statement`, and `tree` puts them into their visible
 groups.
@@ -57,35 +57,74 @@ def statement() -> None:
 @click.option("--account", type=ACCOUNT, help="Only adjustments for this account.")
 @click.option("--metric", "-m", "code", metavar="METRIC", help="Only adjustments for this metric.")
 @click.option("--all", "settled", is_flag=True, help="Include settled adjustments.")
+@click.option(
+    "--unsent",
+    is_flag=True,
+    help="List the adjustments that a sender has settled and not reported, instead of the open ones.",
+)
 @client_command
-async def difference(options: Options, account: int | str | None, code: str | None, settled: bool) -> None:
+async def difference(
+    options: Options, account: int | str | None, code: str | None, settled: bool, unsent: bool
+) -> None:
     """List the open adjustments of closed bills.
 
-    An adjustment appears on the next open bill, unless a credit note or an invoice settles it.
+    An adjustment appears on the next open bill, unless a sender reports it, or a credit note or an invoice
+    settles it.
     """
+    if settled and unsent:
+        raise click.UsageError("--all and --unsent are different lists: give one of them")
+    async with connected(options) as client:
+        shown, found = await EffectShown.of(client), list[Any]()
+        for one in await _adjusted_metrics(client, code, shown):
+            if unsent:
+                found += await client.adjustments.unsent(one, account=account)
+            else:
+                found += await client.adjustments.list(one, account=account, settled=settled)
+        if code in {None, PLANS_CODE} and not unsent:
+            found += await _of_plans(client, account, settled=settled, is_named=code is not None)
+    state = "unsent" if unsent else "open"
+    _show(options, shown, found, "there is no adjustment" if settled else f"no adjustment is {state}")
+
+
+@statement.command(short_help="Reopen adjustments that a sender has settled and not reported.")
+@click.argument("ids", nargs=-1, metavar="[ADJUSTMENT]...")
+@click.option("--account", type=ACCOUNT, help="Only adjustments for this account.")
+@click.option("--metric", "-m", "code", metavar="METRIC", help="Only adjustments for this metric.")
+@client_command
+async def reopen(options: Options, ids: tuple[str, ...], account: int | str | None, code: str | None) -> None:
+    """Reopen the adjustments that `tallymark bills adjustments --unsent` lists, or only some of them.
+
+    They go on the next bill. If you have invoiced one by hand, record that with `tallymark bills settle`
+    afterwards.
+    """
+    if ids and code is None:
+        raise click.UsageError("ADJUSTMENT requires --metric")
+    async with connected(options) as client:
+        shown, found = await EffectShown.of(client), list[Any]()
+        for one in await _adjusted_metrics(client, code, shown):
+            found += await client.adjustments.reopen(one, ids or None, account=account)
+    _show(options, shown, found, "no adjustment is unsent")
+
+
+async def _adjusted_metrics(client: AsyncClient, code: str | None, shown: EffectShown) -> list[str]:
+    """Return the named metric, or else all metrics of usage and of overage. Plans aren't among them."""
     from tallymark_documents.exports.rows import countable
+
+    if code is not None:
+        return [] if code == PLANS_CODE else [(await metric(client, code)).code]
+    overage = [one for one in shown.totals if kind_of(one) is MetricKind.OVERAGE]
+    return [*(schema.code for schema in await countable(client)), *overage]
+
+
+def _show(options: Options, shown: EffectShown, found: Sequence[Adjustment], empty: str) -> None:
     from tallymark_node.cli import json_output
 
-    async with connected(options) as client:
-        schemas = (
-            await countable(client)
-            if code is None
-            else []
-            if code == PLANS_CODE
-            else [await metric(client, code)]
-        )
-        shown, found = await EffectShown.of(client), list[Any]()
-        overage = [one for one in shown.totals if kind_of(one) is MetricKind.OVERAGE and code is None]
-        for one in (*(schema.code for schema in schemas), *overage):
-            found += await client.adjustments.list(one, account=account, settled=settled)
-        if code in {None, PLANS_CODE}:
-            found += await _of_plans(client, account, settled=settled, is_named=code is not None)
     if options.as_json:
         output.document([json_output.adjustment(one, shown.totals) for one in found])
     elif found:
         shown.adjustments(found)
     else:
-        output.line("there is no adjustment" if settled else "no adjustment is open")
+        output.line(empty)
 
 
 async def _of_plans(

@@ -14,6 +14,8 @@ import msgspec
 from tallymark_protocol import limits
 from tallymark_protocol.errors import ErrorCode, InvalidRequestError, UnavailableError
 from tallymark_protocol.messages import (
+    AdjustmentLine,
+    AdjustmentsRestate,
     BalancesRead,
     BillInfo,
     BillsAdjust,
@@ -50,14 +52,16 @@ from tallymark_store.calls.checks import check_still_leading, find_feature_index
 from tallymark_store.calls.leader_parts import LeaderParts
 from tallymark_store.calls.reads import ReadCalls
 from tallymark_store.calls.single_changes.shifted_levels import ShiftedLevels
+from tallymark_store.corrections.adjustment_lists import AdjustmentLists
+from tallymark_store.corrections.leadership import check_generation
 from tallymark_store.corrections.postponed_adjustments import final_lines_record
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.billing.adjustments import without_free_values
 from tallymark_store.fold.billing.bill_pages import encode_page
-from tallymark_store.fold.billing.correction_steps import ClosedPage
+from tallymark_store.fold.billing.correction_steps import ClosedPage, Restated
 from tallymark_store.fold.billing.roll_forwards import last_final_month, record_among, with_closing
 from tallymark_store.fold.month_records import RecordKind
-from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V15_ROLL_FORWARDS
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V15_CARRIERS, V15_ROLL_FORWARDS
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import refuse_damaged
@@ -110,6 +114,9 @@ class BillCalls:
             elif isinstance(call, OpenSince):
                 await store.wait_applied(partition)
                 found = self._open_period_starts(partition, call.account_id)
+            elif isinstance(call, AdjustmentsRestate):
+                async with self._parts.corrections.locked(partition):
+                    found = await self._restate(partition, call)
             else:
                 async with self._parts.corrections.locked(partition):
                     found = await self._change_bills(partition, call)
@@ -300,6 +307,28 @@ class BillCalls:
             record_among(records.of(kind, month, account), call.uid) for account, month, _ in call.records
         )
 
+    async def _restate(self, partition: Partition, call: AdjustmentsRestate) -> BillsChanged:
+        """Append a change of carriers, unless the caller's read is out of date. The caller holds the lock."""
+        store, account = self._store, call.account_id
+        store.raise_rules(partition)
+        if partition.judged.rules.version < V15_CARRIERS:
+            raise InvalidRequestError(
+                "a store in the cluster can't divide or reopen adjustments yet: finish the upgrade",
+                code=ErrorCode.UNSUPPORTED_VERSION,
+            )
+        generation = store.generation(partition.partition)
+        lists = AdjustmentLists(partition, self._parts.reads.offload, call.adjustments[0].uid, account)
+        present = await lists.by_id([one.id for one in call.read])
+        check_generation(store, partition, generation)
+        if any(_version_of(present.get(one.id)) != _version_of(one) for one in call.read) or (
+            call.as_of is not None and partition.fold.bills.flags.was_reviewed(account, call.as_of)
+        ):
+            return BillsChanged(partition.applied, [account])
+        lines = [_for_the_log(partition, one) for one in call.adjustments]
+        store.control_records.append_correction(partition, Restated(account, lines))
+        await self._parts.corrections.wait_folded(partition)
+        return BillsChanged(partition.applied)
+
     def _store_bills(self, partition: Partition, call: BillsStore) -> list[int]:
         """Append the records that close the call's bills.
 
@@ -360,12 +389,36 @@ def _split_into_records(bills: list[BillInfo]) -> Iterator[list[BillInfo]]:
 
 
 def _review_record(partition: Partition, call: BillsAdjust, refused: set[int]) -> BillsAdjust:
-    """Return a review's log record without the `refused` accounts, and without erased accounts' free text."""
-    lines = []
-    for line in call.adjustments:
-        account = line.change.account_id
-        if account not in refused:
-            is_erased = partition.judged.erased.offset_of(account) >= 0
-            details = line.details and without_free_values(line.details)
-            lines.append(msgspec.structs.replace(line, correction="", details=details) if is_erased else line)
+    """Return a review's log record without the `refused` accounts."""
+    lines = [
+        _for_the_log(partition, msgspec.structs.replace(one, changed=_changed_range(partition, one)))
+        for one in call.adjustments
+        if one.change.account_id not in refused
+    ]
     return BillsAdjust(call.as_of, [account for account in call.accounts if account not in refused], lines)
+
+
+def _changed_range(partition: Partition, line: AdjustmentLine) -> tuple[int, int] | None:
+    """Return a new adjustment's `changed`, without the time before the earliest change that was flagged."""
+    flag = partition.fold.bills.flags.due(line.change.account_id)
+    if line.changed is None or flag is None or partition.judged.rules.version < V15_CARRIERS:
+        return None
+    start_ns, end_ns = max(line.changed[0], flag.changed_ns), line.changed[1]
+    # A correction of a sealed period changes no total, so its time doesn't say what a sender will see.
+    is_hidden = flag.is_sealed and line.details is not None and not line.details.source.is_feature
+    return None if is_hidden or start_ns >= end_ns else (start_ns, end_ns)
+
+
+def _for_the_log(partition: Partition, line: AdjustmentLine) -> AdjustmentLine:
+    """Return an adjustment without the account's name, and without free text if the account is erased."""
+    line = msgspec.structs.replace(line, change=msgspec.structs.replace(line.change, account=""), payer=None)
+    if partition.judged.erased.offset_of(line.change.account_id) < 0:
+        return line
+    return msgspec.structs.replace(
+        line, correction="", details=line.details and without_free_values(line.details)
+    )
+
+
+def _version_of(line: AdjustmentLine | None) -> object:
+    """Return the fields that a settlement or a division of an adjustment changes."""
+    return line and (line.settlement, line.settled_ns, line.change.before, line.change.after, line.withheld)

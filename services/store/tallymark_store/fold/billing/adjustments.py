@@ -1,7 +1,10 @@
 """A partition's adjustments: open ones in memory, and settled ones as month records (ADR 36).
 
-A settled adjustment never changes. It is stored under each month in which a reader looks for it: the month of
-its creation (for lists), of the line that it adjusts (for reviews), and of the bill that settled it.
+A settled adjustment is stored under each month in which a reader looks for it: the month of its creation (for
+lists), of the line that it adjusts (for reviews), and of the bill that settled it.
+
+An adjustment that a sender has settled can be reopened (ADR 82). Its records stay, and readers ignore them:
+memory has precedence over records, and a later settlement over an earlier one.
 
 Before rules version 13 there are no month records. Settled adjustments then stay in memory until the leader
 writes a `ShedBills` record.
@@ -41,6 +44,7 @@ class _AdjustmentFields(Protocol):
     details: dict[str, AdjustmentDetails]
     settled: dict[str, tuple[int, int]]
     differences: dict[str, list[PlanLine]]
+    changed: dict[str, tuple[int, int]]
 
 
 class _AdjustmentRecord(msgspec.Struct, array_like=True, gc=False):
@@ -87,25 +91,46 @@ class Adjustments:
     # ------------------------------------------------------------ changes by the log
 
     def add(self, lines: Iterable[AdjustmentLine], place: tuple[int, int], append_ns: int) -> None:
-        """Add the adjustments of a log record, and assign their ids.
+        """Add the adjustments of a log record. One with an id replaces that adjustment; others get their ids.
 
         `place` is the record's partition and offset.
         """
-        settled = []
-        for number, line in enumerate(lines):
-            name, settled_ns = f"{place[0]}-{place[1]}-{number}", append_ns if line.settlement else 0
-            made = AdjustmentInfo(
-                name, line.change, line.correction, line.is_revert, append_ns, line.settlement, settled_ns
+        known, settled, is_reopened = self._corrections.adjustments, [], False
+        for number, given in enumerate(lines):
+            # A part that stays settled keeps its time, but for a nanosecond that outdates its earlier record.
+            settled_ns = given.settled_ns + 1 if given.settled_ns else append_ns
+            line = msgspec.structs.replace(
+                given,
+                id=given.id or f"{place[0]}-{place[1]}-{number}",
+                created_ns=given.created_ns if given.id else append_ns,
+                settled_ns=settled_ns if given.settlement else 0,
             )
-            self._corrections.adjustments[name] = line.uid, made
-            self.by_account.setdefault(line.change.account_id, []).append(name)
-            if line.details is not None:
-                self._bills.details[name] = line.details
-            if line.plans:
-                self._bills.differences[name] = line.plans
+            if line.id not in known:
+                self.by_account.setdefault(line.change.account_id, []).append(line.id)
+                if given.id:
+                    self.by_account[line.change.account_id].sort(key=id_order)
+                    is_reopened = True
+            self._put(line)
             if line.settlement:
-                settled.append(name)
-        self._move_to_month_records(settled)
+                settled.append(line)
+        for line in settled:
+            self._move_to_month_records([line.id], is_claim=line.is_claim)
+        if is_reopened:  # lists rely on the order
+            for name in sorted(known, key=id_order):
+                known[name] = known.pop(name)
+
+    def _put(self, line: AdjustmentLine) -> None:
+        name, bills = line.id, self._bills
+        info = AdjustmentInfo(*msgspec.structs.astuple(line)[: len(AdjustmentInfo.__struct_fields__)])
+        self._corrections.adjustments[name] = line.uid, info
+        if line.details is not None:
+            bills.details[name] = line.details
+        bills.differences.pop(name, None)
+        if line.plans:
+            bills.differences[name] = line.plans
+        bills.changed.pop(name, None)
+        if line.changed:
+            bills.changed[name] = line.changed
 
     def settle(
         self, bills: Mapping[str, tuple[int, int] | None], settlement: Settlement, append_ns: int
@@ -126,7 +151,7 @@ class Adjustments:
                 ids.append(name)
         self._move_to_month_records(ids)
 
-    def _move_to_month_records(self, ids: Iterable[str]) -> None:
+    def _move_to_month_records(self, ids: Iterable[str], *, is_claim: bool | None = None) -> None:
         """Move settled adjustments to month records, if the log's rules version has month records."""
         lines = [self._pop_adjustment(name) for name in ids] if self.has_records else []
         causes = self._account_correction_times({line.change.account_id for line in lines if line.correction})
@@ -138,9 +163,7 @@ class Adjustments:
                 correction=line.correction if correction_ns is None else "",
                 details=details and without_free_values(details),
             )
-            stored = msgspec.structs.replace(
-                bare, details=stored_form(bare.details), plans=stored_form(bare.plans)
-            )
+            stored = stored_form(msgspec.structs.replace(bare, is_claim=is_claim))
             record = _encode(_AdjustmentRecord(stored, correction_ns))
             texts = _encode(
                 _AdjustmentTexts(line.id, line.correction, None if details is None else details.groups)
@@ -159,7 +182,13 @@ class Adjustments:
         own.remove(name)
         if not own:
             del self.by_account[line.change.account_id]
-        for by_id in (self._corrections.adjustments, bills.details, bills.settled, bills.differences):
+        for by_id in (
+            self._corrections.adjustments,
+            bills.details,
+            bills.settled,
+            bills.differences,
+            bills.changed,
+        ):
             by_id.pop(name, None)
         return line
 
@@ -198,6 +227,7 @@ class Adjustments:
             name, one.change, one.correction, one.is_revert, one.created_ns, one.settlement,
             one.settled_ns, uid,
             bills.details.get(name), bill=bills.settled.get(name), plans=bills.differences.get(name, []),
+            changed=bills.changed.get(name),
         )  # fmt: skip
 
     def of(
@@ -223,12 +253,16 @@ class Adjustments:
             return []
         texts = map(_decode_texts, self._records.of(texts_kind, month, account))
         by_id = {one.id: one for one in texts}
-        return [self._restore_texts(record, by_id.get(record.line.id)) for record in records]
+        last = {one.line.id: one for one in sorted(records, key=lambda one: one.line.settled_ns)}
+        known = self._corrections.adjustments
+        return [self._restore_texts(one, by_id.get(name)) for name, one in last.items() if name not in known]
 
     def _restore_texts(self, record: _AdjustmentRecord, texts: _AdjustmentTexts | None) -> AdjustmentLine:
         line = record.line
         if texts is not None:
-            details = line.details and msgspec.structs.replace(line.details, groups=texts.groups)
+            details = line.details
+            if details is not None and details.groups:  # the texts may be from before a division
+                details = msgspec.structs.replace(details, groups=texts.groups)
             return msgspec.structs.replace(line, correction=texts.correction, details=details)
         if record.correction_ns is None:
             return line

@@ -28,7 +28,7 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.billing.adjustments import Adjustments
 from tallymark_store.fold.billing.bill_pages import encoded_bills
 from tallymark_store.fold.billing.closed_bills import ClosedBills
-from tallymark_store.fold.billing.correction_steps import ClosedPage, LinesFinal, ShedBills, Step
+from tallymark_store.fold.billing.correction_steps import ClosedPage, LinesFinal, Restated, ShedBills, Step
 from tallymark_store.fold.billing.legacy_pages import ENTRY
 from tallymark_store.fold.billing.review_flags import ReviewFlags
 from tallymark_store.fold.billing.roll_forwards import add_records, with_closing
@@ -64,10 +64,11 @@ class Bills(msgspec.Struct):
     awaited: dict[int, list[PostponedAdjustment]] = {}  # the postponed adjustments, by account
     # From rules version 15 on: by month, `ended_ns` of each `RollForwardsEnd` that no other one includes.
     roll_forwards: dict[int, int] = {}
+    changed: dict[str, tuple[int, int]] = {}  # by adjustment id: `AdjustmentLine.changed`
 
     def apply(
         self,
-        change: BillsChange | ClosedPage | LinesFinal | ShedBills,
+        change: BillsChange | ClosedPage | LinesFinal | Restated | ShedBills,
         adjustments: Adjustments,
         records: MonthRecords,
         place: tuple[int, int],
@@ -92,6 +93,9 @@ class Bills(msgspec.Struct):
             flags.note_review(change.accounts, offset)
             for made in change.adjustments if adjustments.has_records else ():
                 flags.note_adjustment(made.change.account_id, change.as_of, offset)
+            adjustments.add(change.adjustments, place, append_ns)
+        elif isinstance(change, Restated):
+            flags.note_review([change.account_id], offset)
             adjustments.add(change.adjustments, place, append_ns)
         elif isinstance(change, LinesFinal):
             for line in change.lines:
@@ -197,6 +201,7 @@ class Bills(msgspec.Struct):
             named(self.differences),
             own(self.awaited),
             self.roll_forwards,
+            named(self.changed),
         )
 
     def encoded(self) -> bytes:
@@ -204,7 +209,7 @@ class Bills(msgspec.Struct):
         others = self.details, self.levels.metrics, self.awaited, self.closed.ends, self.roll_forwards
         if self.flags == ReviewFlags() and not any(others):
             return b""
-        fields = _fields_to_encode(self, ("differences", "awaited", "roll_forwards"))
+        fields = _fields_to_encode(self, ("differences", "awaited", "roll_forwards", "changed"))
         fields["details"] = {name: stored_form(one) for name, one in self.details.items()}
         if self.differences:
             fields["differences"] = {name: stored_form(lines) for name, lines in self.differences.items()}

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from tallymark_protocol.errors import RemoteProtocolError
-from tallymark_protocol.messages import BillsChange, CorrectionTerms, Settlement, TotalChange
+from tallymark_protocol.messages import AdjustmentLine, BillsChange, CorrectionTerms, Settlement, TotalChange
 from tallymark_store.fold.billing.bill_pages import Page
 from tallymark_store.fold.billing.stale_levels import LevelsRestored, LevelsWatch
 
@@ -100,6 +100,13 @@ class Settle(msgspec.Struct, frozen=True, tag="settle", forbid_unknown_fields=Tr
     settlement: Settlement
 
 
+class Restated(msgspec.Struct, frozen=True, tag="restated", forbid_unknown_fields=True):
+    """Replaces adjustments of one account, and adds parts of them, as in `AdjustmentsRestate`."""
+
+    account_id: int
+    adjustments: list[AdjustmentLine]
+
+
 class ClosedPage(msgspec.Struct, frozen=True, tag="closed", forbid_unknown_fields=True):
     """Closes a page of bills. Fields without a comment mean the same as in `BillsStore`."""
 
@@ -131,12 +138,28 @@ class _WrappedBillsChange(msgspec.Struct, frozen=True, tag="bills", forbid_unkno
 
 
 CorrectionChange = (
-    Step | Settle | ClosedPage | LinesFinal | ShedBills | BillsChange | LevelsWatch | LevelsRestored
+    Step
+    | Settle
+    | Restated
+    | ClosedPage
+    | LinesFinal
+    | ShedBills
+    | BillsChange
+    | LevelsWatch
+    | LevelsRestored
 )
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(
-    Step | Settle | ClosedPage | LinesFinal | ShedBills | _WrappedBillsChange | LevelsWatch | LevelsRestored
+    Step
+    | Settle
+    | Restated
+    | ClosedPage
+    | LinesFinal
+    | ShedBills
+    | _WrappedBillsChange
+    | LevelsWatch
+    | LevelsRestored
 ).decode
 
 
