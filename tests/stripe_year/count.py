@@ -124,6 +124,7 @@ class Count:
         usage: in the order of its arrival.
         payments: of credit packs, in order.
         unchecked: by feature, the usage that was served while the server didn't answer.
+        adjusted: the changes of closed bills that no sender has reported, each for its bill's period.
         lost: the times of the events whose webhooks were lost.
     """
 
@@ -132,6 +133,7 @@ class Count:
         self.payments: list[Payment] = []
         self.unchecked = Counter[str]()
         self.usage: list[Usage] = []
+        self.adjusted: list[Billed] = []
         self.lost: list[int] = []
         self._states: dict[str, list[State]] = defaultdict(list)  # by product
         self._paid_late: dict[Period, int] = {}  # when the server could first know of the payment
@@ -381,6 +383,12 @@ class Count:
         figures: Counter[str],
     ) -> Iterator[str]:
         (expected, disturbed), billed = self._expected(feature, figures), Counter[Period]()
+        adjusted = [one for one in self.adjusted if one.feature == feature]
+        for one in adjusted:  # a bill has taken a credit that waited for one of the later periods
+            states = self._states[PRODUCTS[feature]]
+            disturbed.update(state.period for state in states if one.start_s < state.period_end_s)
+            if one.amount > 0 and self._is_safe:
+                yield f"{shown(one.start_s)}: {one.amount} {feature} left to a bill, and not to Stripe"
         for line in invoiced:
             (period,) = self._periods_in(line)
             billed[period] += line.amount
@@ -399,8 +407,9 @@ class Count:
             ) & disturbed:
                 yield f"{shown(one.start_s)}: {one.amount} {feature} listed in an undisturbed period"
         totals = {"due": due.total(), "invoiced": billed.total(), "listed": _total(listed)}
+        totals["adjusted"] = _total(adjusted)
         figures.update({f"overage {name}": amount for name, amount in totals.items()})
-        if totals["due"] != totals["invoiced"] + totals["listed"]:
+        if totals["due"] != totals["invoiced"] + totals["listed"] + totals["adjusted"]:
             periods = {shown(one.start_s): (due[one], billed[one]) for one in disturbed}
             yield f"{feature} in all: {totals}; due and invoiced in the disturbed periods: {periods}"
 

@@ -31,6 +31,7 @@ from tallymark_node.stand_in.server import KEY, WEBHOOK_SECRET, StandIn
 from tallymark_runtime.system.clock import RealClock
 
 from . import revenue
+from .by_hand import ByHand, Exports, read_exports
 from .count import GRACE_S, MAKE_UP_S, Billed, Count, Usage, shown
 from .credits import payment_of
 from .customers import Customer, Use, create_prices
@@ -91,10 +92,10 @@ class Run:
         self._played: dict[Gamer, int] = {}  # when each last played
         self._senders: dict[str, str] = {}  # their ids, by feature
 
-    async def set_up(self, size: int, end_s: int) -> None:
+    async def set_up(self, size: int, end_s: int, by_hand: int) -> None:
         """Define the plans and the senders, and let the customers plan their lives.
 
-        A quarter of the customers are gamers, but at least one of each kind.
+        A quarter of the customers are gamers, but at least one of each kind. `by_hand` more aren't at Stripe.
         """
         client, is_safe = self._client, self._is_safe
         self._watched = min(WATCHED / size, 0.03)
@@ -132,6 +133,8 @@ class Run:
                     metric, event_name=feature, kind="stripe", url=url, secret=KEY, late=late
                 )
             ).id
+        self._by_hand = ByHand(client, random.Random(self._seed), by_hand, range(START_S, end_s))
+        await self._by_hand.subscribe()
         for number in range(size):
             rng, span = random.Random(f"{self._seed}/{number}"), range(START_S + HOUR_S, end_s)
             kind = GAMERS[number % len(GAMERS)] if number < max(size // 4, len(GAMERS)) else Customer
@@ -220,6 +223,7 @@ class Run:
             assert receipt.ok, receipt
         for name, one in uses.items():
             self._counts[one.account].usage.append(Usage(one.time_s, one.feature, one.amount, now_s, id=name))
+        await self._by_hand.visit(now_s)
         takers = takers | {one for one in sorted(changed) if self._rng.random() < 0.5}
         takers |= {one.account for one in uses.values() if self._rng.random() < 0.05}
         if takers:
@@ -367,10 +371,12 @@ class Run:
             {name: await self._client.senders.get(one) for name, one in self._senders.items()},
             {},
         )
+        exports = await read_exports(self._client, self._http, START_S, self._stripe.now_s())
+        by_hand = set(self._by_hand.accounts)
         differences += [
             f"a sender hasn't reported all: {one}"
             for one in senders.values()
-            if one.paused or one.behind.amount or one.expired.amount or one.waiting_credit.amount
+            if one.paused or one.waiting_credit.amount or not by_hand.issuperset(_accounts_behind(one))
         ]
         metrics = {one.code for one in await self._client.metrics.list()}
         listing = {name: one for name, one in senders.items() if one.uninvoiced_code in metrics}
@@ -383,8 +389,13 @@ class Run:
             listed = [
                 one for name, sender in listing.items() for one in await self._listed(sender, name, account)
             ]
-            found = self._counts[account].differences(invoiced, listed, self.figures)
-            if found := found + self._revenue_differences(life, invoiced, answer):
+            count = self._counts[account]
+            count.adjusted = exports.adjusted.get(account, [])
+            found = count.differences(invoiced, listed, self.figures)
+            due = sum(count.judge(feature).due.total() for feature in METERED)
+            if exports.whole[account] != due:
+                found.append(f"the exports have {exports.whole[account]} of overage, and {due} are due")
+            if found := found + self._revenue_differences(life, invoiced + count.adjusted, answer):
                 differences += [f"{account}: {one}" for one in found]
                 reports = [
                     f"{shown(one.time_s)} {one.value} reported at {shown(one.received_s)}"
@@ -398,7 +409,23 @@ class Run:
             differences.append(
                 f"the senders show other sums than they list: {[one.uninvoiced for one in senders.values()]}"
             )
-        return Outcome(differences, self.figures, stories)
+        return Outcome(differences + self._year_differences(exports), self.figures, stories)
+
+    def _year_differences(self, exports: Exports) -> list[str]:
+        """Return what is wrong with the overage that is invoiced by hand, and with the sums of the year."""
+        figures, found = self.figures, []
+        figures["overage by hand"] = figures["overage adjusted"]
+        for account in self._by_hand.accounts:
+            figures["overage by hand"] += (due := self._by_hand.due(account))
+            figures["adjustments by hand"] += len(exports.adjusted.get(account, ()))
+            if not due == exports.by_hand[account] == exports.whole[account]:
+                found.append(f"{account}: {due} due, and {exports.by_hand[account]} to invoice by hand")
+        parts = {name: figures[f"overage {name}"] for name in ("invoiced", "by hand", "listed")}
+        if exports.whole.total() != sum(parts.values()):
+            found.append(
+                f"all bills and adjustments have {exports.whole.total()} of overage, and not {parts}"
+            )
+        return found
 
     async def _listed(self, sender, feature: str, account: str) -> list[Billed]:
         """Return what a sender lists as on no invoice, by the hour."""
@@ -407,6 +434,13 @@ class Run:
         async for event in self._client.list_events(account, *span, metric_code=sender.uninvoiced_code):
             hours[int(event.timestamp.timestamp()) // HOUR_S * HOUR_S] += event.value
         return [Billed(feature, start_s, start_s + HOUR_S, amount) for start_s, amount in hours.items()]
+
+
+def _accounts_behind(sender) -> list[str]:
+    """Return the accounts with usage that a sender hasn't reported, as far as it names them."""
+    backlogs = sender.behind, sender.expired
+    assert all(one.accounts == len(one.largest) for one in backlogs), sender
+    return [account for one in backlogs for account, _ in one.largest]
 
 
 def machine_s() -> int:
@@ -420,10 +454,14 @@ async def run(
     *,
     step_s: int = STEP_S,
     close_after_days: int = 0,
+    by_hand: int = 0,
     is_safe: bool = True,
     say: Callable[[str], None] = lambda _: None,
 ) -> Outcome:
-    """Let `size` customers live for some months, and return the differences from the count."""
+    """Let `size` customers live for some months, and return the differences from the count.
+
+    With `by_hand`, so many more are invoiced from exports, and finance closes each month.
+    """
     async with contextlib.AsyncExitStack() as stack:
         stand_in = StandIn(StripeAccount(lambda: machine_s() + stand_in.ahead_s), keeps_time=True)
         stand_in.ahead_s = START_S - machine_s()
@@ -443,7 +481,7 @@ async def run(
         http = await stack.enter_async_context(aiohttp.ClientSession(server.url))
         one = Run(stand_in, client, server.address, http, seed, is_safe=is_safe)
         end_s = month_after(START_S, months)
-        await one.set_up(size, end_s)
+        await one.set_up(size, end_s, by_hand)
         await one.live(end_s + 3 * DAY_S, min(step_s, STEP_MAX_S), say)  # late events arrive in the last days
         for path, reads in stand_in.api.read_counts.items():
             one.figures.update(
@@ -462,6 +500,7 @@ def main() -> int:
     parser.add_argument(
         "--stories", type=int, default=1, help="how many accounts with differences to show in full"
     )
+    parser.add_argument("--by-hand", type=int, default=4, help="further customers, without Stripe; up to 8")
     parser.add_argument("--generous", action="store_true", help="leave out the settings that close leaks")
     options = parser.parse_args()
     outcome = asyncio.run(
@@ -471,6 +510,7 @@ def main() -> int:
             options.seed,
             step_s=options.step,
             close_after_days=options.close_after_days,
+            by_hand=options.by_hand,
             is_safe=not options.generous,
             say=lambda text: print(text, flush=True),
         )

@@ -29,7 +29,7 @@ async def test_a_thousand_customers_are_served_and_billed_as_stripe_has_them_for
     The last seed lacks the safe settings, so its gamers must succeed.
     """
     is_safe = seed < 4
-    differences, figures, _ = await run(250, 14, seed, is_safe=is_safe)
+    differences, figures, _ = await run(250, 14, seed, by_hand=8, is_safe=is_safe)
     assert differences == []
     assert (figures["units beyond trials and payments"] == 0) == is_safe
     assert figures["units of open_debt" if is_safe else "units of over_hard_limit"]
@@ -62,6 +62,13 @@ async def test_a_few_customers_are_served_and_billed_as_stripe_has_them():
     assert differences == []
     assert min(figures["overage invoiced"], figures["takes allowed"], figures["takes refused"]) > 0
     assert [name for name in (*GAMES, "units of open_debt") if not figures[name]] == []
+
+
+@pytest.mark.long
+async def test_all_overage_is_invoiced_by_stripe_or_left_to_invoice_by_hand_or_listed():
+    differences, figures, _ = await run(2, 3, seed=2, step_s=STEP_MAX_S, by_hand=3)
+    assert differences == []
+    assert min(figures["overage invoiced"], figures["overage by hand"], figures["adjustments by hand"]) > 0
 
 
 def starts(second_s):
