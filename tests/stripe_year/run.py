@@ -31,6 +31,7 @@ from tallymark_node.stand_in.server import KEY, WEBHOOK_SECRET, StandIn
 from tallymark_runtime.system.clock import RealClock
 
 from . import revenue
+from .buyers import Buyers
 from .by_hand import ByHand, Exports, read_exports
 from .count import GRACE_S, MAKE_UP_S, Billed, Count, Usage, shown
 from .credits import payment_of
@@ -95,7 +96,7 @@ class Run:
     async def set_up(self, size: int, end_s: int, by_hand: int) -> None:
         """Define the plans and the senders, and let the customers plan their lives.
 
-        A quarter of the customers are gamers, but at least one of each kind. `by_hand` more aren't at Stripe.
+        A quarter of the customers are gamers, but at least one of each kind. `by_hand` is as for `run`.
         """
         client, is_safe = self._client, self._is_safe
         self._watched = min(WATCHED / size, 0.03)
@@ -135,6 +136,15 @@ class Run:
             ).id
         self._by_hand = ByHand(client, random.Random(self._seed), by_hand, range(START_S, end_s))
         await self._by_hand.subscribe()
+        self._buyers = Buyers(
+            client,
+            self._stand_in,
+            random.Random(-self._seed),
+            3 * by_hand,
+            range(START_S, end_s),
+            self._status,
+            self.figures,
+        )
         for number in range(size):
             rng, span = random.Random(f"{self._seed}/{number}"), range(START_S + HOUR_S, end_s)
             kind = GAMERS[number % len(GAMERS)] if number < max(size // 4, len(GAMERS)) else Customer
@@ -236,6 +246,7 @@ class Run:
                     if self._counts[one].has_had(feature)
                 )
             )
+        await self._buyers.visit(now_s)
 
     async def _deliver_webhooks(self) -> set[str]:
         """Tell the count of Stripe's new events, and the server of most.
@@ -409,6 +420,7 @@ class Run:
             differences.append(
                 f"the senders show other sums than they list: {[one.uninvoiced for one in senders.values()]}"
             )
+        differences += await self._buyers.differences(self._stripe.now_s())
         return Outcome(differences + self._year_differences(exports), self.figures, stories)
 
     def _year_differences(self, exports: Exports) -> list[str]:
@@ -460,7 +472,8 @@ async def run(
 ) -> Outcome:
     """Let `size` customers live for some months, and return the differences from the count.
 
-    With `by_hand`, so many more are invoiced from exports, and finance closes each month.
+    With `by_hand`, so many more are invoiced from exports, three times as many only buy packs, and finance
+    closes each month.
     """
     async with contextlib.AsyncExitStack() as stack:
         stand_in = StandIn(StripeAccount(lambda: machine_s() + stand_in.ahead_s), keeps_time=True)

@@ -69,6 +69,7 @@ async def test_all_overage_is_invoiced_by_stripe_or_left_to_invoice_by_hand_or_l
     differences, figures, _ = await run(2, 3, seed=2, step_s=STEP_MAX_S, by_hand=3)
     assert differences == []
     assert min(figures["overage invoiced"], figures["overage by hand"], figures["adjustments by hand"]) > 0
+    assert min(figures[name] for name in ("cents refunded", "corrections of paid credits")) > 0
 
 
 def starts(second_s):
