@@ -122,8 +122,10 @@ class _CreditReplayer(QueuedReplayer):
         known_ns = opening.append_ns if opening.has_opening_balance else 0
         paid_ns = min((one.credit.paid_ns for one in self._watched), default=TIME_END_NS)
         # A move before rules version 13 is noted long after it has set the amount to 0.
-        moves = self._debt.moved_ns
-        noted_ns = max((moves[one] for one in self._names if self._moved_amounts.get(one) == 0), default=0)
+        old = [one.grant.offset for one in self._watched if one.grant.starts_ns < self._ledger.terms_ns]
+        noted_ns = max(
+            (self._debt.moved_ns[one] for one in old if self._moved_amounts.get(one) == 0), default=0
+        )
         unknown = {}
         for month, time_ns in starts.items():
             if time_ns < self._range.start.time_ns:
