@@ -56,6 +56,7 @@ class StandIn:
         api: counts the reads, and knows what the key may not read.
         url: where it listens.
         ahead_s: by how much the account's time is ahead of the machine's, to follow the server's test clock.
+        ahead_ns: the same exactly, so that a payment just after midnight gets the new day.
         on_response: awaited between reading the objects and sending them, for tests that delay or fail a
             response. It may return a status and a document to send instead.
     """
@@ -72,6 +73,7 @@ class StandIn:
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=20))
         self._customers: dict[str, str] = {}  # by the account that an action has named
         self.ahead_s = 0
+        self.ahead_ns = 0
 
     async def start(self, port: int = 0) -> None:
         """Listen. Raises OSError."""
@@ -109,11 +111,13 @@ class StandIn:
         with contextlib.suppress(aiohttp.ClientError, TimeoutError, ValueError):
             async with self._session.options(self.webhook_url) as response:
                 if time := response.headers.get(TEST_CLOCK_HEADER):
-                    ahead_s = int(
-                        (dt.datetime.fromisoformat(time).timestamp() - RealClock().now_ns() / 1e9) // 1
-                    )
-                    if ahead_s != self.ahead_s - 1:  # a slow response must not turn the time back
+                    time_us = round(dt.datetime.fromisoformat(time).timestamp() * 10**6)
+                    ahead_ns = time_us * 1_000 - RealClock().now_ns()
+                    # A slow response must not turn the time back.
+                    if (ahead_s := ahead_ns // 10**9) != self.ahead_s - 1:
                         self.ahead_s = ahead_s
+                    if not 0 < self.ahead_ns - ahead_ns < 10**9:
+                        self.ahead_ns = ahead_ns
         self.account.catch_up()
 
     async def _handle(self, connection: HttpConnection, request: Request) -> None:
@@ -231,7 +235,7 @@ _SENDER: Final = """Each subscription bills the meter {event_name}. To send it t
 async def serve(port: int, webhook_url: str, say: Callable[[str], None]) -> None:
     """Run a stand-in until cancelled. Raises OSError if it can't listen."""
     clock = RealClock()
-    account = StripeAccount(lambda: clock.now_ns() // 10**9 + stand_in.ahead_s, secret_bytes(4).hex())
+    account = StripeAccount(lambda: (clock.now_ns() + stand_in.ahead_ns) // 10**9, secret_bytes(4).hex())
     stand_in: StandIn = StandIn(account, webhook_url, keeps_time=True)
     _create_meter(account)
     try:
