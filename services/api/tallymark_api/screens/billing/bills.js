@@ -94,10 +94,12 @@ function closing(period, account) {
   const close = async () => {
     const found = await changing("POST", "/v1/bills/close", { month: period, account });
     const left = Object.entries(found.unanswered).map(([name, reason]) => ` The bill of ${name} stays open: ${reason}`);
-    said.replaceChildren(`Closed ${many(found.closed, "bill")}.`, found.running ? ` Still running, and left open: ${many(found.running, "bill")}.` : "", found.lacks_backup ? ` ${NOT_BACKED_UP}` : "", ...left);
+    said.replaceChildren(`Closed ${many(found.closed, "bill")}.`, found.running ? ` Still running, and left open: ${many(found.running, "bill")}.` : "", found.lacks_backup ? ` ${NOT_BACKED_UP}` : "", ...left,
+      ...account === undefined ? [" ", link(["balances"], "See the month's paid credits", { period }, { class: "in-text" }), "."] : []);
   };
-  return h("section", { class: "wide" }, h("h2", {}, "Closing"),
-    h("p", { class: "soft" }, "A closed bill never changes. Late usage and corrections become adjustments on the next bill. Closing can't be undone."),
+  return h("section", { class: "wide" }, h("h2", {}, `Closing ${nameOf(period)}`),
+    h("p", { class: "soft" }, "A closed bill never changes. Late usage and corrections become adjustments on the next bill. ",
+      account === undefined && "Once the calendar month has ended, closing also makes its paid credits final, and those of all earlier months. ", "Closing can't be undone."),
     sure(account === undefined ? "Close the month" : "Close this bill", close), said);
 }
 

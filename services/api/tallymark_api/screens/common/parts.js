@@ -184,6 +184,7 @@ export function sure(text, work) {
   const first = h("button", { type: "button", click: () => {
     const second = act(`Yes, ${text.toLowerCase()}`, work, text);
     second.classList.add("danger");
+    second.addEventListener("click", (event) => event.detail > 1 && event.stopImmediatePropagation(), { capture: true }); // a double click confirms nothing
     first.replaceWith(second);
     second.focus();
   } }, text);
