@@ -143,13 +143,15 @@ class _CreditReplayer(QueuedReplayer):
             month, start_ns = self._stops.pop()
             super()._advance_to(start_ns - 1, settled)
             settled.draw_until(start_ns)
-            self._note_states(month, start_ns)
+            self._note_states(month, start_ns, settled)
         super()._advance_to(time_ns, settled)
 
-    def _note_states(self, month: int, time_ns: int) -> None:
+    def _note_states(self, month: int, time_ns: int, settled: ReservedUsage) -> None:
         self._watched += self._new_windows(min(time_ns, self._settled_ns))
         for grant, window, credit in self._watched:
             state = self._state(grant, window, credit.first_amount, time_ns)
+            if state.rest == "moved":  # a reservation that was open at the move is used when it is settled
+                state = state._replace(used=state.used - settled.drawn_ahead(grant, time_ns))
             if not credit.states or credit.states[-1][1] != state:
                 credit.states.append((month, state))
         moves = self.grants.debt_moves

@@ -109,6 +109,11 @@ class ReservedUsage:
             for number, used_ns in enumerate(self._instants)
         )
 
+    def drawn_ahead(self, grant: ReplayGrant, time_ns: int) -> int:
+        """Return how much a grant has covered of usage from `time_ns` on, which the replay hasn't reached."""
+        ahead = (own for used_ns, own in self._covered.items() if used_ns >= time_ns)
+        return sum(portion for own in ahead for one, portion in own if one is grant)
+
     def pop_covered_usage(self, time_ns: int) -> list[tuple[ReplayGrant, int]]:
         """Remove and return how much each ended window has covered of the usage at `time_ns`."""
         return self._covered.pop(time_ns, [])
