@@ -78,6 +78,7 @@ class EntitlementResult(Message, frozen=True):
     decimals: int | None = None  # of the feature's amounts; None: unknown
     # The running period's usage, and the part of it that is overage. None: the store runs an older release.
     period: tuple[int, int] | None = None
+    is_erased: bool = False  # whether the account is
 
 
 class _FeatureChange(Call, frozen=True):

@@ -23,6 +23,8 @@ from tallymark_protocol.messages import (
     EntitlementResult,
     GrantBalance,
     JoinCredit,
+    MovedGrants,
+    MovedGrantsRead,
     PaidGrant,
     PaidGrants,
     PaidGrantsFind,
@@ -82,6 +84,32 @@ async def read_grant(client: AsyncClient, found: PaidGrant) -> Bought | None:
 async def store_change(client: AsyncClient, feature: str, *events: Event) -> None:
     """Store all or none of a grant's changes, and never long after the call. Raises TallymarkError."""
     granted(await internal.store_together(client, events, None, is_brief=True), feature)
+
+
+async def are_untraceable(client: AsyncClient, coordinator: Coordinator, erased: Sequence[PaidGrant]) -> bool:
+    """Return whether a join may have moved erased accounts' credits to where a refund can't follow them.
+
+    A gateway lowers the receiving grant. It needs that grant's event, and the moved amount from the ledger.
+    """
+    joins = await all_joins(coordinator) if erased else []
+    for grant in erased:
+        credit = JoinCredit(grant.feature, grant.offset)
+        own = [one for one in joins if one.account_id == grant.account_id and credit in one.credits]
+        if not own:
+            continue
+        asked = MovedGrantsRead(grant.account_id, grant.feature, [])
+        found: MovedGrants = await internal.call(client, asked, MovedGrants, None)
+        if not any(one.offset == grant.offset for one in found.grants):
+            return True
+        gone = await erased_among(client, [one.into_id for one in own])
+        events = [
+            await event_with_id(client, one.into_id, grant.feature, name_of(one, credit))
+            for one in own
+            if one.into_id not in gone
+        ]
+        if events and not any(events):
+            return True
+    return False
 
 
 async def used_of(

@@ -20,16 +20,21 @@ from tallymark_api.stripe.feed import Feed
 from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import Charge, Checkout, PaymentIntent
 from tallymark_api.stripe.packs import Packs
-from tallymark_api.stripe.paid_grants import find_grants, has_lost_dates, read_grant, store_change
+from tallymark_api.stripe.paid_grants import (
+    are_untraceable,
+    find_grants,
+    has_lost_dates,
+    read_grant,
+    store_change,
+)
 from tallymark_api.stripe.records import PAYMENTS, PROGRESS, Following, Mismatch, PackGrant
 from tallymark_api.stripe.returns import Bought, Change, Money
 from tallymark_protocol.definitions.features import change_event
 from tallymark_protocol.definitions.payments import Payment, Returned, is_stripe_id
-from tallymark_protocol.messages import ErasedGrantReturn, JoinCredit, PaidGrant, PaidGrants
+from tallymark_protocol.messages import ErasedGrantReturn, PaidGrant, PaidGrants
 from tallymark_protocol.model import Event
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
 from tallymark_protocol.values.money import divided
-from tallymark_runtime.catalogs.joins import all_joins
 from tallymark_runtime.cluster.records import decode_value
 from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
 
@@ -150,7 +155,9 @@ class Payments:
                     is_done = False
             for grant in others:
                 await self._note_money(grant, money_for(grant))
-            if money.refunded and (not is_done or await self._have_moved(erased)):
+            if money.refunded and (
+                not is_done or await are_untraceable(self._client, self._coordinator, erased)
+            ):
                 await self._notices.add(Mismatch("refund", _UNCHANGED, name, found[0].account_id))
         else:
             is_done = False
@@ -252,12 +259,6 @@ class Payments:
     async def _store(self, grant: Bought, *events: Event) -> None:
         self._check_owner()
         await store_change(self._client, grant.feature, *events)
-
-    async def _have_moved(self, erased: Sequence[PaidGrant]) -> bool:
-        """Return whether a join has moved credits of an erased account, whose changes can't follow them."""
-        joins = await all_joins(self._coordinator) if erased else []
-        moved = {(join.account_id, credit) for join in joins for credit in join.credits}
-        return any((one.account_id, JoinCredit(one.feature, one.offset)) in moved for one in erased)
 
     async def _note_money(self, grant: Bought, money: Money) -> None:
         """Note what went back for a grant whose events are erased or gone. The roll-forward shows it."""

@@ -9,6 +9,8 @@ from tallymark_ingest.leaders import Leaders
 from tallymark_protocol.definitions.recharges import check_rule
 from tallymark_protocol.messages import (
     ErasedGrantReturn,
+    MovedGrants,
+    MovedGrantsRead,
     PaidGrants,
     PaidGrantsFind,
     RechargeCall,
@@ -55,3 +57,7 @@ class RechargeCalls:
     @handles
     async def _note_return(self, call: ErasedGrantReturn) -> PaidGrants:
         return await self._leaders.ask(self._leaders.partition_of(call.account_id), call, PaidGrants)
+
+    @handles
+    async def _read_moved_grants(self, call: MovedGrantsRead) -> MovedGrants:
+        return await self._leaders.ask(self._leaders.partition_of(call.account_id), call, MovedGrants)

@@ -16,11 +16,12 @@ A grant that is used up or expired doesn't move with the join. The join lists it
 it is refilled or extended while the accounts are joined.
 
 A later change of the moved grant follows the credits: see `forwarded_changes`. Debt moves with the
-credits: see `join_debts`.
+credits: see `join_debts`. For credits that an erased account has passed on, see `erased_moves`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -30,7 +31,7 @@ from tallymark import internal
 from tallymark.answers.entitlements import granted
 from tallymark.answers.results import StoredEvent
 from tallymark.reading.queries import AsyncQueryCalls
-from tallymark_ingest.operations import forwarded_changes, join_debts
+from tallymark_ingest.operations import erased_moves, forwarded_changes, join_debts
 from tallymark_ingest.operations.account_grants import Figures, GoneError, Grants, figures_of, revisions_of
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
@@ -61,11 +62,12 @@ from tallymark_protocol.rules.joins import CREDITS_MAX, JoinRecord, name_of
 class _Compared(NamedTuple):
     """The state of a grant when `rebalance` last compared it with its move."""
 
-    figures: Figures | None
+    figures: Figures | erased_moves.Rest | None
     has_moved: bool
 
 
-# By the account, the feature and the offset of a grant, then by the name of a move.
+# By the account, the feature and the offset of a grant, then by the name of a move. An erased account's
+# grants have the offset -1.
 Seen = dict[tuple[int, str, int], dict[str, _Compared]]
 
 
@@ -74,16 +76,26 @@ class _Balances:
 
     def __init__(self) -> None:
         self._read: dict[tuple[int, str], dict[int, GrantBalance]] = {}
+        self._erased: set[int] = set()
         self._now_ns = 0
 
     async def of(self, grants: Grants, offset: int) -> GrantBalance | None:
         """Return `grants.balance(offset)` as of the first call for these grants."""
+        return (await self._all(grants)).get(offset)
+
+    async def is_erased(self, grants: Grants) -> bool:
+        """Return whether an account was erased, as of the same call."""
+        await self._all(grants)
+        return grants.account in self._erased
+
+    async def _all(self, grants: Grants) -> dict[int, GrantBalance]:
         key = grants.account, grants.feature
         if key not in self._read:
             found = await grants.balances()
             self._read[key] = {one.offset: one for one in found.grants}
+            self._erased.update([grants.account] if found.is_erased else [])
             self._now_ns = max(self._now_ns, found.now_ns)
-        return self._read[key].get(offset)
+        return self._read[key]
 
     def has_expired(self, balance: GrantBalance) -> bool:
         """Return whether a grant had expired at the latest read, by the store's clock."""
@@ -216,12 +228,15 @@ async def move_rest(source: Grants, offset: int, target: Grants, name: str) -> S
     return await target.with_id(name)
 
 
-async def rebalance(client: AsyncQueryCalls, join: JoinRecord, seen: Seen, timeout: float | None) -> None:
+async def rebalance(
+    client: AsyncQueryCalls, join: JoinRecord, joins: Sequence[JoinRecord], seen: Seen, timeout: float | None
+) -> None:
     """Revise the moves of a join and its separation, if the usage before them has changed.
 
-    `seen` remembers the compared balances, so that a repeat reads no events while they are unchanged.
+    `joins` are all joins with credits. `seen` remembers the compared balances, so that a repeat reads no
+    events while they are unchanged.
     """
-    comparison = _Comparison(join, seen)
+    comparison = _Comparison(join, joins, seen)
     for credit in join.credits:
         own, other = (Grants(client, one, credit.feature, timeout) for one in (join.account_id, join.into_id))
         name = name_of(join, credit)
@@ -232,15 +247,32 @@ async def rebalance(client: AsyncQueryCalls, join: JoinRecord, seen: Seen, timeo
                 await comparison.follow(own, credit.offset, other, name) and not join.is_joined and join.moved
             ):
                 await comparison.follow(other, (await other.with_id(name)).offset, own, f"{name}/back")
+        for one in erased_moves.moves_of(join, credit.feature, credit.offset):
+            with suppress(InvalidRequestError, NotFoundError):  # as above, or nothing has moved
+                await comparison.follow_erased(own, one)
 
 
 class _Comparison:
     """One pass over the moves of a join."""
 
-    def __init__(self, join: JoinRecord, seen: Seen) -> None:
+    def __init__(self, join: JoinRecord, joins: Sequence[JoinRecord], seen: Seen) -> None:
         self._join = join
         self._seen = seen
         self._balances = _Balances()
+        self._rests = erased_moves.Rests(joins)
+
+    async def follow_erased(self, grants: Grants, move: erased_moves.Move) -> None:
+        """Revise the grant that a move has made, if its source is erased. `grants` names the feature."""
+        source, target = (grants._replace(account=one) for one in (move.source, move.target))
+        if not await self._balances.is_erased(source) or await self._balances.is_erased(target):
+            return
+        rest = await self._rests.of(source, move)
+        seen = self._seen.setdefault((move.source, grants.feature, -1), {})
+        compared = _Compared(rest, has_moved=True)
+        if rest is not None and seen.get(move.name) != compared:
+            seen.pop(move.name, None)
+            if await erased_moves.revise(target, move.name, rest):
+                seen[move.name] = compared
 
     async def follow(self, source: Grants, offset: int, target: Grants, name: str) -> bool:
         """Revise the grant that a move has made, or move a refilled grant.

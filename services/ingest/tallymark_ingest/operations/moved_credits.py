@@ -138,4 +138,5 @@ class MovedCredits:
         if join.moved is None:
             return  # the join's operation is still moving the credits
         async with self._comparing:
-            await join_credits.rebalance(await self._connected(), join, self._seen, _CALL_S)
+            joins = await self._joins.with_credits()
+            await join_credits.rebalance(await self._connected(), join, joins, self._seen, _CALL_S)

@@ -174,6 +174,17 @@ async def test_a_refund_after_three_joins_and_separations_takes_the_use_of_both_
 # ---------------------------------------------------------------- debt and erasures
 
 
+async def test_a_pack_that_is_refunded_during_a_join_and_moved_back_leaves_each_month_known(shop):
+    await shop.buy(100, 90)
+    await shop.join("acme", "globex")
+    await shop.go_to(6, 2)
+    await shop.change(0)
+    await shop.go_to(7, 2)
+    await shop.client.accounts.separate("acme")
+    assert await shop.figures(5) == {"bought": 90, "closing": 90}
+    assert await shop.figures(6) == {"opening": 90, "refunded": -90}
+
+
 async def test_a_pack_that_has_paid_debt_is_refunded_and_the_reopened_debt_is_written_off(shop):
     await shop.use(3_000)
     await shop.close_month(5)
@@ -291,6 +302,26 @@ async def test_a_job_that_outlasts_the_month_and_its_pack_is_use_and_no_expiry(s
             sums[one.kind] += one.amount
     assert (sums, await shop.debt(6)) == ({"bought": 90, "used": -18, "expired": -72}, [])
     assert await shop.report(5) == may
+
+
+async def test_a_job_that_is_open_at_a_join_is_used_in_the_month_of_its_settlement(shop):
+    await shop.buy(100, 90)
+    await shop.go_to(5, 31, 23)
+    assert await shop.client.hold("acme", "ai", D(30), id="job", seconds=4 * 3_600)
+    await shop.join("acme", "globex")
+    await shop.go_to(6, 1, 1)
+    await shop.client.close_bills("2041-05")
+    await shop.client.settle("acme", "ai", "job", {"calls": 2_000})
+    await eventually(lambda: shop.figures(6), {"opening": 90, "used": -18, "closing": 72})
+
+
+@pytest.mark.parametrize(("price", "amounts"), [(0, (100, 0)), (90, (120, 100))])
+async def test_a_gift_that_is_taken_back_is_no_refund(shop, price, amounts):
+    await shop.buy(100, price)
+    await shop.change(amounts[0])
+    await shop.use(100 * amounts[0])
+    await shop.change(amounts[1])
+    assert ("refunded" in await shop.figures(5), await shop.unpaid()) == (False, {})
 
 
 async def test_a_pack_is_extended_after_its_expiry_was_booked_and_then_ended_early(shop):

@@ -660,7 +660,7 @@ async def test_a_member_whose_cap_is_used_up_charges_no_card(shop):
     assert [one["price"] for one in await shop.posts()] == [], refusal.message
 
 
-async def test_a_refund_is_listed_if_the_company_has_an_erased_founders_credits(stripe_shop):
+async def test_a_refund_takes_an_erased_founders_credits_from_the_company(stripe_shop):
     shop = stripe_shop
     await shop.use(500)
     payment = await charge_card(shop)
@@ -669,7 +669,9 @@ async def test_a_refund_is_listed_if_the_company_has_an_erased_founders_credits(
     await shop.client.accounts.erase("acme", wait=60)
     assert (await shop.client.recharges.list(), await shop.balance("company")) == ([], (1_000, 0))
     shop.stripe.refund(payment)
-    assert (await shop.deliver(), await shop.balance("company")) == (["refund"], (1_000, 0))
+    assert await shop.deliver() == []
+    await shop.move("03-11")
+    assert await shop.balance("company") == (0, 0)
 
 
 @pytest.mark.parametrize("how", ["amendment", "correction"])

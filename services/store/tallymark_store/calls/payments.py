@@ -10,12 +10,20 @@ from typing import Final
 
 from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.payments import Payment
-from tallymark_protocol.messages import ErasedGrantReturn, PaidGrant, PaidGrants, PaidGrantsFind
+from tallymark_protocol.messages import (
+    ErasedGrantReturn,
+    MovedGrants,
+    MovedGrantsRead,
+    PaidGrant,
+    PaidGrants,
+    PaidGrantsFind,
+)
 from tallymark_protocol.values.identifiers import encode_event_id, partition_of
 from tallymark_runtime.server.handlers import handles
-from tallymark_store.calls.checks import check_still_leading, require_rules
+from tallymark_store.calls.checks import check_still_leading, find_feature_index, require_rules
 from tallymark_store.engine.store import Store
 from tallymark_store.fold.rules import V15_PAYMENTS
+from tallymark_store.ledger.reads.moved_grants import moved_grants
 from tallymark_store.ledger.records import SetReturned
 from tallymark_store.partition.partition import Partition
 
@@ -23,7 +31,7 @@ _STEP: Final = 4_096  # accounts or grants
 
 
 class PaymentCalls:
-    """Answers the calls of the follower of Stripe. They raise UnavailableError."""
+    """Answers the calls about grants whose events may be erased or gone. They raise UnavailableError."""
 
     def __init__(self, store: Store, partition_count: int) -> None:
         self._store = store
@@ -45,6 +53,18 @@ class PaymentCalls:
         self._store.control_records.append_ledger_change(self._store.leading(partition.partition), change)
         await self._wait_committed(partition, generation)
         return PaidGrants([])
+
+    @handles
+    async def read_moved(self, call: MovedGrantsRead) -> MovedGrants:
+        """Return an account's moved grants, once the log is committed. Raises NotFoundError too."""
+        account = call.account_id
+        partition, generation = self._serving(partition_of(account, self._partition_count))
+        feature_index = await find_feature_index(self._store, partition, call.feature)
+        await self._store.ledger_keeper.wait_recounted(partition, [(account, feature_index)])
+        erased = partition.judged.erased
+        found = moved_grants(partition.judged.ledger, erased, account, feature_index, call.ids)
+        await self._wait_committed(partition, generation)
+        return MovedGrants(found, is_erased=erased.offset_of(account) >= 0)
 
     def _serving(self, number: int) -> tuple[Partition, int]:
         store = self._store

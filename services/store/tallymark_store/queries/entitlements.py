@@ -33,9 +33,8 @@ def entitlement_result(
     moved = changes_to_forward(ledger, account, feature_index)
     marks, payments = ledger.marks.of(account), ledger.payments.of(account)
     debt_moves = ledger.notes.debt_moves(account, feature_index).values()
-    is_refused = partition.judged.erased.offset_of(account) >= 0 or (
-        partition.restrictions is not None and partition.restrictions.is_new(account)
-    )
+    is_erased = partition.judged.erased.offset_of(account) >= 0
+    is_refused = is_erased or (partition.restrictions is not None and partition.restrictions.is_new(account))
     return EntitlementResult(
         [
             GrantBalance(
@@ -72,6 +71,7 @@ def entitlement_result(
         if ledger.may_have_debt(feature_index)
         else None,
         period=period_usage(ledger, account, feature_index, in_force, now_ns),
+        is_erased=is_erased,
     )
 
 

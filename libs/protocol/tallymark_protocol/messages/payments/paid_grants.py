@@ -1,4 +1,4 @@
-"""Messages by which the follower of Stripe finds the grants that a payment has bought."""
+"""Messages that find the grants of a payment, and their amounts, where their events can't be read."""
 
 from __future__ import annotations
 
@@ -44,3 +44,29 @@ class PaidGrants(Message, frozen=True):
     """The answer to PaidGrantsFind."""
 
     grants: list[PaidGrant]
+
+
+class MovedGrantsRead(NodeCall, frozen=True, tag="moved_grants_read"):
+    """Ask for an account's grants whose credits a join has moved. The answer is a MovedGrants."""
+
+    account_id: int
+    feature: str
+    ids: list[str]  # those that the grants may have, since the ledger keeps only their hashes
+
+
+class MovedGrant(Message, frozen=True):
+    """A grant whose credits a join has moved. The amounts include all revisions."""
+
+    offset: int  # of the event that made the grant
+    id: str  # "": none of the asked ids
+    first: int  # the amount with which it was made
+    had: int  # its amount at the move
+    used: int
+    change: tuple[int, int] | None  # the start and the amount of its last change or refund since the move
+
+
+class MovedGrants(Message, frozen=True):
+    """The answer to MovedGrantsRead."""
+
+    grants: list[MovedGrant]
+    is_erased: bool  # whether the account is

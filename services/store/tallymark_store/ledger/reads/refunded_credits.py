@@ -58,20 +58,29 @@ def refunded_credits(
     for grant in AccountGrants(ledger, account, feature_index).all if any(used.values()) else ():
         if not used.get(grant.offset):
             continue
-        amounts = _amounts_of(ledger, account, feature_index, grant)
-        if erased.offset_of(account) >= 0:
-            amounts += _after_erasure(ledger, account, grant.offset, amounts)
-        payment = hashed(payments.get(grant.offset, Payment()).stripe_id or "")
+        amounts = unmoved_amounts(ledger, erased, account, feature_index, grant)
+        payment, bought = payments.get(grant.offset, Payment()), used[grant.offset]
+        if payment.price is not None and amounts[0][1] > 0:  # the other credits are a gift
+            bought = min(bought, amounts[0][1]) if payment.price else 0
         found += [
-            RefundedCredits(grant.offset, time_ns, int128.to_bytes(part), payment)
-            for time_ns, part in _paid_back(amounts, used[grant.offset])
+            RefundedCredits(grant.offset, time_ns, int128.to_bytes(part), hashed(payment.stripe_id or ""))
+            for time_ns, part in _paid_back(amounts, bought)
             if time_ns >= ledger.terms_ns  # earlier, a join's move looks like a refund
         ]
     return found
 
 
+def unmoved_amounts(
+    ledger: LedgerState, erased: Erased, account: int, feature_index: int, grant: ReplayGrant
+) -> _Amounts:
+    """Return the amounts that a grant would have had without a join, and without an erasure."""
+    amounts = _amounts_of(ledger, account, feature_index, grant)
+    if erased.offset_of(account) >= 0:
+        amounts += _after_erasure(ledger, account, grant.offset, amounts)
+    return amounts
+
+
 def _amounts_of(ledger: LedgerState, account: int, feature_index: int, grant: ReplayGrant) -> _Amounts:
-    """Return the amounts that a grant would have had if no join had moved its credits."""
     notes, chain = ledger.notes, (account, feature_index)
     ends = [0, *(until_ns for until_ns, _ in grant.terms)]
     amounts = [(start_ns, one.amount) for start_ns, (_, one) in zip(ends, grant.terms, strict=False)]
