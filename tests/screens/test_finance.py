@@ -152,10 +152,12 @@ async def test_finance_closes_a_month_and_finds_the_journal_and_each_payment(wor
     await page.go(f"{base}#/balances")
     await page.click("close the month")
     await page.click("Close the month")
+    await page.run("document.activeElement.dispatchEvent(new MouseEvent('click', { detail: 2 }))")
+    has(await page.settled(), "Closing January 2040", "Yes, close the month")  # a double click does nothing
     await page.click("Yes, close the month")
     await page.text_with("Closed 2 bills")
     await client.ingest(call("acme", "large", 100_000, noon(1, 31)))
-    text = await page.go(f"{base}#/balances")
+    text = await page.click("See the month's paid credits")
     has(text, "final", "Owed at the start $0.00 Bought $59.00 Used -$6.50", "Owed at the end $52.50")
     has(text, "acme Bought: Top-up none $50.00", "2040-01-30 globex Bought: <b>Pack</b> pi_1 $9.00")
     assert await violations_of(page) == []
@@ -166,6 +168,9 @@ async def test_finance_closes_a_month_and_finds_the_journal_and_each_payment(wor
     has(
         await page.click("→"), "Owed at the start $52.50", "earlier months -$1.00", "January 2040 Used -$1.00"
     )
+    await client.change_grant("globex", "ai", "order-2", amount=0)
+    await page.click("←")
+    has(await page.click("→"), "globex Refunded: <b>Pack</b> lowered by hand pi_1 -$9.00")
 
 
 @pytest.mark.long

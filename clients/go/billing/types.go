@@ -396,6 +396,8 @@ type CreditMovement struct {
 	Label string
 	// For one grant: the id of its PaymentIntent.
 	StripeID string `json:"stripe_id"`
+	// For one grant's refund: whether somebody has lowered the grant, and not Stripe.
+	IsByHand bool `json:"is_by_hand"`
 }
 
 // Decision: Whether a take or a reservation is allowed. A refusal is no error. Amounts are text in units.

@@ -674,6 +674,8 @@ export interface CreditMovement {
   label: string | null;
   /** For one grant: the id of its PaymentIntent. */
   stripeId: string | null;
+  /** For one grant's refund: whether somebody has lowered the grant, and not Stripe. */
+  isByHand: boolean;
 }
 
 /** How the paid credits have changed in a calendar month, in money. */

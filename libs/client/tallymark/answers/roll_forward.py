@@ -33,6 +33,7 @@ class CreditMovement(msgspec.Struct, frozen=True):
     time: dt.datetime | None  # For one grant: when it was paid, or when its money last went back.
     label: str | None  # For one grant: its label.
     stripe_id: str | None  # For one grant: the id of its PaymentIntent.
+    is_by_hand: bool  # For one grant's refund: whether somebody has lowered the grant, and not Stripe.
 
 
 class RollForwardLine(msgspec.Struct, frozen=True, kw_only=True):
@@ -146,10 +147,11 @@ def _line_of(rows: Sequence[RollForwardRow], month: int, decimals: int) -> RollF
 
     sums = dict.fromkeys((*get_args(MovementKind), "corrections"), 0)
     sums["opening"], movements = sum(int128.from_bytes(row.opening) for row in rows), []
-    for (at, kind, time_ns, label, stripe_id), amount in _movements(rows):
+    for (at, kind, time_ns, label, stripe_id, is_by_hand), amount in _movements(rows):
         sums[kind if at == month else "corrections"] += amount
         name, time = None if at == UNTOLD_MONTH else month_name(at), from_ns(time_ns) if time_ns else None
-        movements.append(CreditMovement(kind, name, money(amount), time, label or None, stripe_id or None))
+        texts = label or None, stripe_id or None
+        movements.append(CreditMovement(kind, name, money(amount), time, *texts, is_by_hand))
     return RollForwardLine(
         account=_name(first.account_id, first.account),
         account_id=first.account_id,
@@ -163,13 +165,13 @@ def _line_of(rows: Sequence[RollForwardRow], month: int, decimals: int) -> RollF
 
 def _movements(
     rows: Iterable[RollForwardRow],
-) -> Iterator[tuple[tuple[int, MovementKind, int, str, str], int]]:
+) -> Iterator[tuple[tuple[int, MovementKind, int, str, str, bool], int]]:
     """Yield the movements of one line by month and kind. Those of all accounts are added up."""
-    kinds, sums = get_args(MovementKind), Counter[tuple[int, int, int, int, str, str]]()
+    kinds, sums = get_args(MovementKind), Counter[tuple[int, int, int, int, str, str, bool]]()
     for row in rows:
         for number, one in enumerate(row.movements):
             place = one.month, kinds.index(one.kind), one.time_ns, 0 if row.account_id is None else number
-            sums[*place, one.label, one.stripe_id] += int128.from_bytes(one.amount)
-    for (month, kind, time_ns, _, label, stripe_id), amount in sorted(sums.items()):
+            sums[*place, one.label, one.stripe_id, one.is_by_hand] += int128.from_bytes(one.amount)
+    for (month, kind, time_ns, _, label, stripe_id, is_by_hand), amount in sorted(sums.items()):
         if amount:
-            yield (month, kinds[kind], time_ns, label, stripe_id), amount
+            yield (month, kinds[kind], time_ns, label, stripe_id, is_by_hand), amount

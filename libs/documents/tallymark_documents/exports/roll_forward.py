@@ -45,6 +45,7 @@ def _grant_lines(feature: RollForwardFeature) -> Iterator[Line]:
     for line in feature.lines:
         for one in line.movements:
             time = values.shown_instant(one.time) or ""
-            texts = one.month or "", time, one.label or "", one.stripe_id or "", line.bought_by or ""
-            cells = [f"{one.amount:f}", line.currency or "", one.kind, *texts]
+            texts = one.month or "", time, one.label or "", one.stripe_id or ""
+            by_hand = "yes" if one.is_by_hand else ""
+            cells = [f"{one.amount:f}", line.currency or "", one.kind, *texts, by_hand, line.bought_by or ""]
             yield _line(feature, line.account, line.account_id, cells)

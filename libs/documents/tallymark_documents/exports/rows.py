@@ -60,7 +60,7 @@ ACCOUNT_COLUMNS: Final = (
 )
 GRANT_COLUMNS: Final = (
     *BALANCE_COLUMNS[:5],
-    *("amount", "currency", "kind", "month", "time", "label", "stripe_id", "bought_by", "state"),
+    *("amount", "currency", "kind", "month", "time", "label", "stripe_id", "by_hand", "bought_by", "state"),
 )
 # By the columns of some exports, the first column of text behind their amounts.
 FIRST_TEXTS: Final[dict[tuple[str, ...], str]] = {

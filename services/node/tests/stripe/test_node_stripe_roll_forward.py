@@ -129,6 +129,14 @@ async def test_the_command_and_the_routes_have_the_same_figures(shop, tmp_path):
         assert await command(*words, "--by", by) == await get("/v1/roll-forward/export", by=by)
     rows = csv.DictReader(io.StringIO(await command(*words, "--by", "grant")))
     assert next(rows)["stripe_id"] == shop.bought["payment_intent"]
+    shop.stripe.refund(shop.bought, 10)
+    await shop.deliver()
+    await shop.move("03-20")
+    (pack,) = (one for one in await shop.client.grants("acme", "ai") if one.paid)
+    await shop.client.change_grant("acme", "ai", pack.id, amount=Decimal(38))
+    rows = csv.DictReader(io.StringIO(await command(*words, "--by", "grant")))
+    refunds = {one["by_hand"]: one["amount"] for one in rows if one["kind"] == "refunded"}
+    assert refunds == {"": "-5.00", "yes": "-7.00"}
     await command(*words, "--output", tmp_path / "credits.parquet")
     (row,) = pq.read_table(tmp_path / "credits.parquet").to_pylist()
-    assert (row["account"], row["used"], row["closing"], row["debt"]) == ("acme", -12, 38, None)
+    assert (row["account"], row["used"], row["closing"], row["debt"]) == ("acme", -12, 26, None)

@@ -196,7 +196,9 @@ def _roll_forward_of(
     unknown = next((month.unknown for _, month in months if month.unknown), "")
     # The key of a row has its buyer, its holder and its currency.
     openings = Counter[tuple[int | None, int | None, str]]()
-    movements = defaultdict[object, Counter[tuple[int, int, MovementKind, int, tuple[str, str]]]](Counter)
+    movements = defaultdict[object, Counter[tuple[int, int, MovementKind, int, tuple[str, str, bool]]]](
+        Counter
+    )
     debts = defaultdict[int | None, list[int]](lambda: [0, 0])
     for stored, month in () if unknown else months:
         buyer = None if names is None else stored.account_id
@@ -204,9 +206,9 @@ def _roll_forward_of(
             openings[buyer, None if buyer is None else holder, currency] += total
         for key, at, amount, time_ns in month.movements:
             if buyer is None:
-                movements[None, None, key.currency][at, 0, key.kind, 0, ("", "")] += amount
+                movements[None, None, key.currency][at, 0, key.kind, 0, ("", "", False)] += amount
             else:
-                texts = stored.texts.get(key.grant, ("", ""))
+                texts = *stored.texts.get(key.grant, ("", "")), key.is_by_hand
                 movements[buyer, key.holder, key.currency][at, key.grant, key.kind, time_ns, texts] += amount
         if month.debt or month.written_off:
             debts[buyer][0] += month.debt

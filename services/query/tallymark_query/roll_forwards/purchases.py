@@ -29,6 +29,7 @@ class Key(NamedTuple):
     kind: MovementKind
     grant: int  # the offset of the buyer's grant
     is_recurring: bool
+    is_by_hand: bool = False  # of a refund: whether somebody has lowered the grant
 
 
 Totals = Counter[Key]  # signed, so that all of a holder's totals add up to its balance
@@ -84,7 +85,8 @@ def totals_before(purchase: Purchase, month: int, unit: Unit) -> dict[Key, int]:
         kept, paid = min(_part(price, amount, credit_count), kept), amount
     sums = Counter[tuple[int, MovementKind]]()
     sums[buyer, "bought"], sums[buyer, "lost"] = price, refunded - gone
-    sums[buyer, "refunded"] = kept - price + gone - refunded
+    sums[buyer, "refunded"] = -refunded
+    by_hand = kept - price + gone
     used = rest = 0
     for part, state in zip(purchase, states, strict=False):
         before, used = _part(kept, used, paid), min(used + state.used, paid)
@@ -94,12 +96,12 @@ def totals_before(purchase: Purchase, month: int, unit: Unit) -> dict[Key, int]:
         sums[holder, "written_off" if last.rest == "written_off" else "expired"], rest = -rest, 0
     for one in {part.holder for part in purchase}:
         balance = sum(total for (account, _), total in sums.items() if account == one)
+        balance += by_hand if one == buyer else 0
         sums[one, "moved"] = (rest if one == holder else 0) - balance
-    return {
-        Key(account, currency, kind, bought.offset, bought.is_recurring): total
-        for (account, kind), total in sums.items()
-        if total
-    }
+    grant = bought.offset, bought.is_recurring
+    totals = {Key(account, currency, kind, *grant): total for (account, kind), total in sums.items()}
+    totals[Key(buyer, currency, "refunded", *grant, is_by_hand=True)] = by_hand
+    return {key: total for key, total in totals.items() if total}
 
 
 def _states(purchase: Purchase, month: int) -> list[CreditState]:

@@ -26,6 +26,7 @@ class MovementRow(Message, frozen=True, gc=False):
     time_ns: int = 0  # of the payment, or of the month's last refund; 0 for other kinds
     label: str = ""
     stripe_id: str = ""
+    is_by_hand: bool = False  # whether a refund is a lowered grant, of which Stripe has told nothing
 
 
 class RollForwardRow(Message, frozen=True, gc=False):

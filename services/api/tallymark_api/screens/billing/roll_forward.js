@@ -8,7 +8,7 @@ import { nameOf } from "../common/spans.js";
 
 /**
  * @import {Feature} from "../spend/figures.js"
- * @typedef {{kind: string, month: ?string, amount: string, time: ?string, label: ?string, stripe_id: ?string}} Movement
+ * @typedef {{kind: string, month: ?string, amount: string, time: ?string, label: ?string, stripe_id: ?string, is_by_hand: boolean}} Movement
  * @typedef {{account: string, currency: ?string, movements: Movement[]} & Record<string, any>} Line
  * @typedef {{unknown: ?string, is_final: boolean, lines: Line[], debts: Array<{open: string, written_off: string}>}} Part
  */
@@ -40,6 +40,8 @@ function tablesOf(feature, month, { unknown, lines, debts }) {
   const corrections = lines.flatMap((line) => line.movements.filter((one) => one.month !== month).map((one) => [earlier(one.month), ROWS[one.kind], cell(one.amount, line)]));
   const columns = lines.map((line) => [line.currency ?? `${creditsOf(feature)} without a price`, true]);
   return [lines.length > 0 && h("div", { class: "history" }, table([["paid credits", false], ...columns], rows, "", `${feature.code} roll-forward ${month}`)),
+    lines.some((line) => ["used", "expired", "written_off"].some((name) => Number(line[name]) > 0))
+      && h("p", { class: "soft" }, "A positive amount of used, expired or written-off credits reverses an earlier one, for example because those credits were refunded."),
     corrections.length > 0 && [h("h3", {}, "Corrections"), table([["of", false], ["what", false], ["amount", true]], corrections, "")],
     debts.map(({ open, written_off }) => h("p", {}, "Apart from these amounts, customers had a debt of ", amountText(open, feature.unit?.name), " at the end. ",
       Number(written_off) !== 0 && ["Erasures have written off ", amountText(written_off, feature.unit?.name), " of debt."]))];
@@ -70,9 +72,9 @@ async function payments(feature, month) {
   const rows = paid.sort((one, other) => Date.parse(one.time ?? "") - Date.parse(other.time ?? "") || 0).map((one) => [
     one.time ? moment(one.time, day(one.time, feature.time_zone)) : "",
     link(["balances"], one.line.account, { feature: feature.code, account: one.line.account }),
-    h("span", {}, ROWS[one.kind], one.label && `: ${one.label}`, one.month !== month && [" ", badge(`corrects ${earlier(one.month)}`, "warn")]),
+    h("span", {}, ROWS[one.kind], one.label && `: ${one.label}`, one.is_by_hand && [" ", badge("lowered by hand", "warn")], one.month !== month && [" ", badge(`corrects ${earlier(one.month)}`, "warn")]),
     one.stripe_id ?? badge("none", "plain"), amountCell(one.amount, one.line.currency ?? creditsOf(feature))]);
-  return [h("p", { class: "soft" }, "Stripe's totals also have tax, fees and subscriptions. A row without Stripe's id was granted or lowered by hand, or its account is erased."),
+  return [h("p", { class: "soft" }, "Stripe's totals also have tax, fees and subscriptions. A row without Stripe's id was granted by hand, or its account is erased. Stripe may know nothing of a grant that was lowered by hand."),
     table([["date", false], ["account", false], ["what", false], ["Stripe's id", false], ["amount", true]], rows, "Nothing was bought or paid back in this month.", `${feature.code} payments ${month}`)];
 }
 
