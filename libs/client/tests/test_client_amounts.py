@@ -14,13 +14,14 @@ OTHER_TYPES = """
     MetricSchema Operation Original Period Refused RefusedEvent Rejection Sender StoredEvent Totals Unclear
     Usage Webhook Late
 """
-# Counts, ids, times and percentages.
+# Counts, ids, times, ranks and percentages.
 OTHER_FIELDS = """
     account_id accounts accounts_over accounts_over_by_month accounts_refused alert_at_percent at_once
     attempts better change_count count days decimals event_offset events first_multiple from_version id
     into_id last_multiple markup markup_in_rates months out_already partition position quantity refusals
     retry_after scheduled share valid_days value_count version windows worse Customers.total
     closed_bills erased_accounts lowered_count InputWarning.indexes other_groups failures price_percent
+    period_share priority
 """
 
 
