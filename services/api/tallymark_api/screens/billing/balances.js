@@ -104,7 +104,7 @@ export async function balances(_, settings) {
   if (!feature) return withoutFeatures("Balances");
   const name = titleOf("feature", feature.code);
   if (!account) {
-    return ["Balances", h("h1", {}, "Balances", h("small", {}, `Credits of ${name} that customers have bought and not yet used. Only grants that are marked as paid count.`)),
+    return ["Balances", h("h1", {}, "Balances", h("small", {}, `${name}: what customers have bought and not yet used. Only grants that are marked as paid count.`)),
       links, ofAllAccounts(feature, chosenMonth(settings, later(thisMonth(feature.time_zone), -1)))];
   }
   if (await isUnknown(account)) throw new Error(`no account has the name ${account}`); // a default allowance would make a balance up
