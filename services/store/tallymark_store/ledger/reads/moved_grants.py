@@ -22,7 +22,7 @@ def moved_grants(
 ) -> list[MovedGrant]:
     """Return an account's moved grants, with their ids if those are among `ids`.
 
-    A grant is left out if it has been unlimited, or if the ledger may lack the amount that it had at its move.
+    A grant is left out if it has been unlimited, or if the ledger may lack its amount at the move.
     """
     chain, rows = (account, feature_index), ledger.tables.grants
     moves = {(one.grant, one.offset) for one in ledger.notes.of(*chain, GrantMoved)}
