@@ -168,6 +168,10 @@ async def test_finance_closes_a_month_and_finds_the_journal_and_each_payment(wor
     has(
         await page.click("→"), "Owed at the start $52.50", "earlier months -$1.00", "January 2040 Used -$1.00"
     )
+    await client.metrics.create(MetricSchema(code="pages", agg_type=AggType.SUM))
+    await client.features.create(Feature("other", [Draw("pages")]))
+    await page.go(f"{base}#/balances?feature=other&period=2040-02")
+    has(await page.click("See the paid credits of AI usage"), "Owed at the start $52.50")
     await client.change_grant("globex", "ai", "order-2", amount=0)
     await page.click("←")
     has(await page.click("→"), "globex Refunded: <b>Pack</b> lowered by hand pi_1 -$9.00")

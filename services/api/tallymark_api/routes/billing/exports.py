@@ -43,7 +43,7 @@ class ExportParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     # the rows then have only the amount used.
     group_by: str | None = None
     # Add a row for each adjustment that a sender has reported while the bill was running. Don't invoice these
-    # rows. The exports of all months then add up to what was used.
+    # rows. The exports of all months then add up to what was used, but for what your documents settle.
     reported: Literal["true", "false"] = "false"
 
 

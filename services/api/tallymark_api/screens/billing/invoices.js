@@ -49,9 +49,10 @@ async function senderLines() {
 async function exportButtons({ period, name }, features) {
   const { plans = [] } = await known("/v1/plans");
   const saving = (text, file = "usage", more = {}) => act(text, async () => saveText(`${file} ${period}`, "csv", await textOf("/v1/export", { period, ...more })));
-  return h("p", { class: "row tools" }, saving(`Export every account's totals of ${name}`), features.map(({ code }) => saving(`Export the overage of ${titleOf("feature", code)}`, code, { feature: code })),
+  return [h("p", { class: "row tools" }, saving(`Export every account's totals of ${name}`), features.map(({ code }) => saving(`Export the overage of ${titleOf("feature", code)}`, code, { feature: code })),
     plans.length > 0 && saving("Export plans and seats", "plans", { plans: "true" }),
-    !location.hash.startsWith("#/bills") && link(["bills"], `The bills of ${name}`, { period }));
+    !location.hash.startsWith("#/bills") && link(["bills"], `The bills of ${name}`, { period })),
+  h("p", { class: "soft" }, "Export after closing the month: only a closed bill has its adjustments. If you sell overage, invoice from the file of the overage alone.")];
 }
 
 /** Returns the section that says whether a range can be invoiced, with its exports. */

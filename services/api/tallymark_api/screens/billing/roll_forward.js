@@ -3,6 +3,7 @@
 import { ask, textOf } from "../common/api.js";
 import { amountCell, amountText, badge, empty, h, link, moment, saveText, table } from "../common/elements.js";
 import { day } from "../common/format.js";
+import { titleOf } from "../common/names.js";
 import { act, live } from "../common/parts.js";
 import { nameOf } from "../common/spans.js";
 
@@ -48,6 +49,16 @@ function tablesOf(feature, month, { unknown, lines, debts }) {
 }
 
 /**
+ * Returns what to show for a feature without figures: the features that have some.
+ * @param {string} month
+ */
+async function elsewhere(month) {
+  const { features } = await ask("/v1/roll-forward", { month }).catch(() => ({ features: [] })); // the key may cover only this feature
+  return [empty("No account had paid credits or debt of this feature in this month."),
+    features.map((/** @type {{feature: string}} */ { feature }) => h("p", {}, link(["balances"], `See the paid credits of ${titleOf("feature", feature)}`, { feature, period: month })))];
+}
+
+/**
  * Returns a month's figures.
  * @param {Feature} feature
  * @param {string} month
@@ -56,7 +67,7 @@ async function figures(feature, month) {
   const found = await ask("/v1/roll-forward", { feature: feature.code, month });
   return [h("p", { class: "soft" }, "A credit is worth what was paid for it, without tax. The month is the calendar month, whatever the billing days. ",
     found.is_final ? badge("final") : [badge("may change", "warn"), " until you ", link(["bills"], "close the month", { period: month }, { class: "in-text" }), "."]),
-  ...found.features.flatMap((/** @type {Part} */ one) => tablesOf(feature, month, one)), !found.features.length && empty("No account had paid credits or debt in this month.")];
+  ...found.features.flatMap((/** @type {Part} */ one) => tablesOf(feature, month, one)), !found.features.length && await elsewhere(month)];
 }
 
 /**

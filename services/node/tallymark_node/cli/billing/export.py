@@ -118,7 +118,8 @@ async def export(
     the column `adjustment` holds its id. Exporting again with the same RUN repeats the adjustments that the
     run settled, and they appear on no bill.
 
-    With --reported, the exports of all months add up to what was used.
+    With --reported, the exports of all months add up to what was used, except for the adjustments that your
+    own documents have settled.
     """
     from tallymark_documents.exports.adjustments import Selection, reported_by_senders, settled_by_run
     from tallymark_documents.exports.plans import PlanRows
