@@ -127,7 +127,7 @@ class Facts:
     subscriptions: dict[tuple[str, str], list[Fact]] = field(default_factory=dict)  # by account and group
     erased: dt.datetime = NEVER  # when the second account was erased
     default: int = 0  # the monthly amount of the default plan, from the feature's creation on; 0: none
-    lasts: dt.timedelta = 260 * DAY  # from the feature's creation to the end of the timelines
+    lasts: dt.timedelta = 260 * DAY  # from the feature's creation to the end of a run
     _timelines: dict[tuple[object, ...], list[Phase]] = field(default_factory=dict)
 
     def months(self, account: str) -> Months:
@@ -156,7 +156,9 @@ class Facts:
         for (own, group), facts in self.subscriptions.items():
             if own == account:
                 if (key := (account, group, len(facts), *months.anchors)) not in self._timelines:
-                    self._timelines[key] = timeline_of(facts, months, self.rates[0][0] + self.lasts)
+                    # An end within a year changes the order in which a yearly allowance is drawn on.
+                    until = self.rates[0][0] + self.lasts + 366 * DAY
+                    self._timelines[key] = timeline_of(facts, months, until)
                 found[group] = self._timelines[key]
         return found
 
