@@ -144,8 +144,8 @@ def _totals(facts: Facts, time: dt.datetime) -> Counter[tuple[str, str]]:
 def _of_credits(
     facts: Facts, replay: Replay, position: int, grant: Grant, time: dt.datetime
 ) -> dict[str, int]:
-    changes = sorted((one.time, one.amount) for one in facts.new_amounts if one.grant == position)
-    amounts = [grant.amount, *(amount for since, amount in changes if since < time)]
+    changes = sorted((one for one in facts.new_amounts if one.grant == position), key=lambda one: one.time)
+    amounts = [grant.amount, *(one.amount for one in changes if one.time < time)]
     bought = grant.amount if grant.currency else max(amounts)
     kept = min(amounts[-1], bought)
     own = [one for one in replay.drawn if replay.origins.get(one.source, one.source) == position]
