@@ -166,7 +166,7 @@ def _line_of(rows: Sequence[RollForwardRow], month: int, decimals: int) -> RollF
 def _movements(
     rows: Iterable[RollForwardRow],
 ) -> Iterator[tuple[tuple[int, MovementKind, int, str, str, bool], int]]:
-    """Yield the movements of one line by month and kind. Those of all accounts are added up."""
+    """Yield the movements of one line by month and kind. A line of all accounts has their sums."""
     kinds, sums = get_args(MovementKind), Counter[tuple[int, int, int, int, str, str, bool]]()
     for row in rows:
         for number, one in enumerate(row.movements):

@@ -79,7 +79,7 @@ def _limited(amount: int) -> int:
 
 
 class _CreditReplayer(QueuedReplayer):
-    """A replay that stops at the start of each month. What ends at that instant has ended by then."""
+    """A replay that stops at the start of each month. A grant that ends then counts as ended."""
 
     def __init__(
         self,

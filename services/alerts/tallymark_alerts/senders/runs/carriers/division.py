@@ -1,6 +1,6 @@
 """Decides which parts of a closed line's adjustments a sender has. Pure.
 
-An adjustment has no hours, so amounts decide. What is due in the hours within the sender's **reach** is:
+An adjustment has no hours, so amounts decide. The amount due within the sender's **reach** is:
 
     unreported usage of the closed line + open adjustments + carried adjustments that the report log lacks
 

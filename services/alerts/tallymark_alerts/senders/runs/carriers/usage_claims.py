@@ -1,8 +1,8 @@
 """Claims the adjustments that a sender of usage reports, and keeps it from reporting those of other carriers.
 
 A claim comes before its report, and the store refuses it if a closing or a document came first. If the report
-fails, the sender reopens the claim. Every step compares the adjustments with the report log anew, so the next
-run finishes what a crash has cut off.
+fails, the sender reopens the claim. Every step compares the adjustments with the report log again, so the
+next run finishes what a crash has cut off.
 """
 
 from __future__ import annotations
