@@ -416,12 +416,12 @@ async def test_an_address_that_refuses_until_april_is_closed_gets_no_part_twice(
     assert (receiver.total, by_hand, await exported(shop, "05")) == (105, 80, {})
 
 
-async def lose_a_report(shop, receiver):
-    """The address answers 503 to a report of 80 late calls until April is closed: the report is unclear."""
+async def lose_a_report(shop, receiver, change=80):
+    """The address answers 503 to the report of a change until April is closed: the report is unclear."""
     await send_only_to(shop, receiver)
     await use_march(shop, "acme")
     receiver.status = 503
-    await change_march(shop, "acme", 80)
+    await change_march(shop, "acme", change)
     await shop.at("04-02T11:00")
     await close_april(shop)
     receiver.status = 204
@@ -442,6 +442,57 @@ async def test_an_unclear_report_that_is_missing_is_sent_again_and_is_on_no_bill
     assert (receiver.total, await exported(shop, "04"), await exported(shop, "05")) == (185, {}, {})
     reported = [await exported(shop, month, reported="true") for month in ("04", "05")]
     assert sum(one.get("acme", 0) for one in reported) == 85
+
+
+@pytest.mark.parametrize(("change", "more", "restarts"), [(80, 5, False), (80, 0, True), (-60, 0, False)])
+async def test_a_report_that_is_missing_and_too_old_to_repeat_goes_on_the_next_bill(
+    shop, receiver, change, more, restarts
+):
+    await lose_a_report(shop, receiver, change)
+    if more:
+        await change_march(shop, "acme", more)
+    await shop.at("05-10T09:00")
+    await declare_missing(shop)
+    if restarts:
+        await shop.restart()
+    await shop.at("05-10T11:00")
+    await close_may(shop)
+    assert receiver.total == 100
+    assert [await exported(shop, month) for month in ("04", "05")] == [{}, {"acme": change + more}]
+    sender = await shop.sender()
+    assert (sender.expired.amount, sender.unreported.amount) == (0, 0)
+    assert await shop.client.adjustments.unsent(OVERAGE) == []
+
+
+async def test_a_missing_report_of_the_closed_month_itself_stays_listed_and_reopens_no_claim(shop, receiver):
+    await send_only_to(shop, receiver)
+    receiver.status = 503
+    await use_march(shop, "acme")
+    receiver.status = 204
+    await shop.use(30, "acme", "03-31T15:00")
+    await shop.at("04-02T11:00")
+    await close_april(shop)
+    await shop.at("05-10T09:00")
+    await declare_missing(shop)
+    await shop.at("05-10T11:00")
+    await close_may(shop)
+    assert (receiver.total, (await shop.sender()).expired.amount) == (30, 100)
+    assert [await exported(shop, month) for month in ("04", "05")] == [{}, {}]
+
+
+@pytest.mark.parametrize("late", ["list", "next_invoice"])
+async def test_a_customer_that_moves_to_stripe_is_not_invoiced_there_for_earlier_months(shop, late):
+    await shop.client.senders.update((await shop.sender()).id, late=late)
+    await use_march(shop, "acme")
+    assert await exported(shop, "03") == {"acme": 100}
+    await shop.at("04-10T09:00")
+    shop.stripe.subscribe(shop.stripe.customer("cus_acme"), {"base": 1, "calls": 1})
+    await set_mapped(shop, True)
+    await shop.at("04-11T09:00")
+    await shop.use(7)
+    for time in ("04-11T12:00", "05-10T12:00", "06-10T12:00"):
+        await shop.at(time)
+    assert (sum(shop.invoiced()), await shop.listed()) == (7, {"no_price": 100})
 
 
 @pytest.mark.parametrize("is_mapped_first", [True, False])

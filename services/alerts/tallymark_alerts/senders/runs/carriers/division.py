@@ -39,6 +39,7 @@ class Figures(NamedTuple):
     reported: int | None  # in all hours, with open reports; None: an erasure has hidden some reports
     reported_later: int  # the part of `reported` from after the closing
     last_report_ns: int  # when the last report that counts was planned; 0: there is none
+    last_gone_ns: int  # the same for the withdrawn and rejected reports of hours beyond reach
     recorded: dict[str, int]  # by adjustment, how much of it the report log has as carried
     may_claim: bool  # False: the sender is paused
     # The closed line's own usage in `due`, by the times at which the events were stored; None: not read.
@@ -73,12 +74,15 @@ class Division:
         self._metric_code = metric_code
         self._claim = Settlement(BY_SENDER, sender_id)
         self._figures = figures
-        # The `changed` of a part within reach. A time can't tell the accounts of a line apart.
+        # The `changed` of a part within reach, and beyond. A time can't tell the accounts of a line apart.
         self._near = (figures.reach_ns, line.end_ns) if figures.has_all_accounts else None
+        start_ns = min(part.start_ns for part in line.ranges)
+        self._far = (start_ns, max(start_ns, figures.reach_ns)) if figures.has_all_accounts else None
         self._parts = list(line.adjustments)  # as they will be; new ones have no id
         self._open: list[int] = []  # the indexes of the open parts within reach
         self._owed = 0  # what is due within reach and is no open or carried adjustment
         self._divide_by_reach()
+        self._reopen_lost_claims()
         self._move_claims()
 
     @property
@@ -143,10 +147,7 @@ class Division:
         figures, (low, high) = self._figures, sums_by_sign(unknown)
         if figures.reported is None:
             return within(rest, low, high)
-        claims = [
-            payable_of(one) for one in self._parts if one.settlement is not None and not is_carried(one)
-        ]
-        owed = self._snapped(int128.from_bytes(self._line.payable) + sum(claims) - figures.reported, 0)
+        claims, owed = self._claimed(), self._lacking(figures.reported)
         if not owed:
             return rest
         # The sender owes usage of the closed line, or of its claims, which may lie within reach or beyond.
@@ -159,6 +160,14 @@ class Division:
         # Usage has moved only if no claim explains it: `reported_later` may have the line's own usage.
         part -= within(part - within(part, low, high), *sums_by_sign(claims))
         return within(part, low, high, rest)
+
+    def _claimed(self) -> list[int]:
+        """Return the amounts of the adjustments that senders of usage have."""
+        return [payable_of(one) for one in self._parts if one.settlement is not None and not is_carried(one)]
+
+    def _lacking(self, reported: int) -> int:
+        """Return how much of the closed line and its claims the reports lack, within reach or beyond."""
+        return self._snapped(int128.from_bytes(self._line.payable) + sum(self._claimed()) - reported, 0)
 
     def _add_carried(self, one: AdjustmentLine, inside: int, beyond: int) -> None:
         figures = self._figures
@@ -173,17 +182,45 @@ class Division:
         """Divide an open adjustment into the part within reach and the rest, and note which is which."""
         if not inside:
             return
-        line, figures, one = self._line, self._figures, self._parts[index]
-        start_ns, reach_ns = min(part.start_ns for part in line.ranges), figures.reach_ns
-        far = (start_ns, max(start_ns, reach_ns)) if figures.has_all_accounts else None
+        one = self._parts[index]
         part, rest = (one, None) if inside == payable_of(one) else divided(one, inside)
         if rest is not None:
-            self._parts[index], index = replace(rest, changed=far), len(self._parts)
+            self._parts[index], index = replace(rest, changed=self._far), len(self._parts)
             self._parts.append(part)
         self._parts[index] = replace(part, changed=self._near)
         self._open.append(index)
 
     # ------------------------------------------------------------ claims
+
+    def _reopen_lost_claims(self) -> None:
+        """Reopen the claims whose reports have failed, and whose hours are now beyond reach.
+
+        The closed line's own usage may be unreported too. That stays listed, to be invoiced by hand. So a
+        claim needs two of three signs: no report has followed it, a report has failed after it, and the
+        reports since the closing have less than the claims.
+        """
+        figures = self._figures
+        if figures.reported is None or figures.planned is not None:
+            return
+        claims = {
+            index: one
+            for index, one in enumerate(self._parts)
+            if one.is_claim and one.settlement == self._claim
+        }
+        signs = {
+            index: self._is_unbacked(one) + (one.settled_ns <= figures.last_gone_ns)
+            for index, one in claims.items()
+        }
+        short = sum(map(payable_of, claims.values())) - figures.reported_later
+        lacking = self._lacking(figures.reported) - self._owed
+        for index in sorted(claims, key=lambda index: -signs[index]):
+            if not signs[index] or self._is_in_reach(claims[index]):
+                continue
+            payable = payable_of(claims[index])
+            lost = within(lacking, payable if signs[index] == 2 else within(short, payable))
+            if lost := self._snapped(lost, 0, payable):
+                self._move(index, lost, None, is_far=True)
+                lacking, short = lacking - lost, short - lost
 
     def _move_claims(self) -> None:
         """Claim and reopen parts, until the open ones within reach are what stays due there."""
@@ -221,12 +258,12 @@ class Division:
         """Return whether no report has followed a claim."""
         return self._figures.last_report_ns < claim.settled_ns
 
-    def _move(self, index: int, amount: int, settlement: Settlement | None) -> None:
+    def _move(self, index: int, amount: int, settlement: Settlement | None, *, is_far: bool = False) -> None:
         """Give so much of a part's payable amount to the sender, or reopen it."""
         part, rest = divided(self._parts[index], amount)
         part = replace(part, settlement=settlement, settled_ns=0, is_claim=settlement and True)
         if settlement is None or part.changed is None:
-            part = replace(part, changed=self._near)
+            part = replace(part, changed=self._far if is_far else self._near)
         self._parts[index] = rest or part
         if rest is not None:
             self._parts.append(part)

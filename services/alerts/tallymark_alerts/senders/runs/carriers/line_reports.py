@@ -56,6 +56,7 @@ class LineReports:
         self._hours: list[_Hour] = []
         self._sent = Counter[tuple[int, int]]()  # the positive reports, by account and the hour's start
         self._is_log_whole = True
+        self._last_gone_ns = 0
 
     @property
     def is_all_in_reach(self) -> bool:
@@ -76,6 +77,9 @@ class LineReports:
             days = await self._usage.parts(one.account_id, span, "day")
             filed = await self._usage.filed(one.account_id, span)
             self._is_log_whole &= len(filed) >= sum(day.logged.planned for day in days)
+            for plan, fate, *_ in filed:
+                if fate is Fate.GONE and one.start_ns < plan.hour.end_ns <= min(one.end_ns, self._reach_ns):
+                    self._last_gone_ns = max(self._last_gone_ns, plan.stored_ns)
             filed = [report for report in filed if report.fate is not Fate.GONE]
             self.filed += [report for report in filed if one.start_ns < report.plan.hour.end_ns <= one.end_ns]
             for plan, *_ in filed:
@@ -138,6 +142,7 @@ class LineReports:
             reported=sum(one.amount for one in reports) * unit if self._is_log_whole else None,
             reported_later=sum(one.amount for one in reports if one.stored_ns > closed_ns) * unit,
             last_report_ns=max((one.stored_ns for one in reports), default=int(not self._is_log_whole)),
+            last_gone_ns=self._last_gone_ns,
             recorded=recorded,
             may_claim=not self._sender.paused,
         )

@@ -12,7 +12,7 @@ from typing import Final
 
 from tallymark_alerts.senders.ports import SenderUsage, Written
 from tallymark_alerts.senders.records import Sender
-from tallymark_alerts.senders.report_log import Fate, PlannedReport, Step
+from tallymark_alerts.senders.report_log import Fate, PlannedReport, ReportCounts, Step
 from tallymark_alerts.senders.runs.carriers.division import Division
 from tallymark_alerts.senders.runs.carriers.line_reports import LineReports
 from tallymark_alerts.senders.runs.survey import Surveyed
@@ -48,6 +48,7 @@ class UsageClaims:
         self._open: set[str] = set()  # the ids of the adjustments that were open in the last run
         self._listed_ns = 0  # when settled adjustments were last listed
         self._seen: set[tuple[str, int]] = set()  # adjustments that need no comparison: id and `settled_ns`
+        self._expired: dict[int, ReportCounts] = {}  # by account with work there, the reports beyond reach
         # By account and `ScanSpan.key`: how many reports were rejected, and how many are open.
         self._reports: dict[tuple[int, tuple[bool, int]], tuple[int, int]] = {}
         self._cuts: dict[int, set[int]] = {}  # by account, the ends of lines that this run has found
@@ -64,24 +65,38 @@ class UsageClaims:
                 if counts != self._reports.get((account_id, scan.key), (0, 0)):
                     self._reports[account_id, scan.key] = counts
                     self._waiting.add((account_id, scan.span))
+        expired = {
+            account_id: task.used.logged
+            for scan, tasks in work
+            for account_id, task in tasks.items()
+            if scan.is_expired and task.used.logged.planned
+        }
         with tally.unreadable.skipping():
-            await self._find_changed({account_id for one in work for account_id in one.tasks})
+            changed = {one for one, logged in expired.items() if self._expired.get(one) != logged}
+            await self._find_changed({account_id for one in work for account_id in one.tasks}, changed)
+            self._expired = expired
         for account_id, span in sorted(self._waiting, key=_order):
             with tally.unreadable.skipping(account_id):
                 await self._compare(account_id, span, [])
 
-    async def _find_changed(self, due: set[int]) -> None:
-        """Note the lines with adjustments that this process hasn't seen. `due` are the accounts with work."""
+    async def _find_changed(self, due: set[int], expired: set[int]) -> None:
+        """Note the lines with adjustments that this process hasn't seen, or whose claims may be lost.
+
+        `due` are the accounts with work, and `expired` those whose reports beyond reach have changed.
+        """
         now_ns, found = self._clock.now_ns(), await self._usage.adjustments(only_open=True)
         open_ids = {one.id for one in found}
-        if self._open - open_ids or (due and now_ns - self._listed_ns >= HOUR_NS):
+        if expired or self._open - open_ids or (due and now_ns - self._listed_ns >= HOUR_NS):
             found, self._listed_ns = await self._usage.adjustments(only_open=False), now_ns
         self._open = open_ids
         for one in found:
-            if (one.id, one.settled_ns) in self._seen or not self._concerns(one):
+            is_seen = (one.id, one.settled_ns) in self._seen
+            if (is_seen and not (expired and one.is_claim)) or not self._concerns(one):
+                continue
+            accounts = self._usage.billed_to(one.change.account_id)
+            if is_seen and expired.isdisjoint(accounts):
                 continue
             self._seen.add((one.id, one.settled_ns))
-            accounts = self._usage.billed_to(one.change.account_id)
             # An open adjustment may be reported already, if the report has raced with its line's closing.
             if one.settlement is None or due.intersection(accounts) or one.settled_ns > now_ns - HOUR_NS:
                 span = Period(one.change.start_ns, one.change.end_ns)
