@@ -342,6 +342,16 @@ class Notes:
                     found[index] = msgspec.structs.replace(one, amount=amount)
         return found
 
+    def first_terms(self, account: int, feature_index: int) -> dict[int, FormerTerms]:
+        """Return the first terms of each grant that has changed, by the grant's offset."""
+        return {one.grant: one for one in reversed(self.former_terms(account, feature_index))}
+
+    def terms_at_moves(self, account: int, feature_index: int) -> dict[int, FormerTerms]:
+        """Return the terms that each grant had when a join first moved it, by the grant's offset."""
+        moves = {(one.grant, one.offset) for one in self.of(account, feature_index, GrantMoved)}
+        former = self.former_terms(account, feature_index) if moves else []
+        return {one.grant: one for one in reversed(former) if (one.grant, one.offset) in moves}
+
     def backdated_amounts(self, account: int, feature_index: int) -> dict[int, AmountBackdated]:
         """Return a chain's backdated amounts as last revised, by the offsets of their changes, in order."""
         return {one.event: one for one in self.of(account, feature_index, AmountBackdated)}

@@ -100,12 +100,8 @@ class _CreditReplayer(QueuedReplayer):
             [deleted_ns, *(one.time_ns for one in ledger.notes.of(*chain, AccountSettled))]
         )
         # The amounts without backdated changes, which a moved grant and its successor would both have.
-        self._first_amounts: dict[int, int] = {}
-        self._moved_amounts: dict[int, int] = {}
-        for former in ledger.notes.former_terms(*chain):
-            self._first_amounts.setdefault(former.grant, former.amount)
-            if former.until_ns == self._debt.moved_ns.get(former.grant):
-                self._moved_amounts.setdefault(former.grant, former.amount)
+        self._first_amounts = {at: one.amount for at, one in ledger.notes.first_terms(*chain).items()}
+        self._moves = ledger.notes.terms_at_moves(*chain)
         wanted = [one for one in grants.all if one.offset in names]
         self._watched = [self._watch(one, None) for one in wanted if one.every in ONE_TIME]
         # By a recurring grant's position in this list, an instant in its next window.
@@ -123,9 +119,8 @@ class _CreditReplayer(QueuedReplayer):
         paid_ns = min((one.credit.paid_ns for one in self._watched), default=TIME_END_NS)
         # A move before rules version 13 is noted long after it has set the amount to 0.
         old = [one.grant.offset for one in self._watched if one.grant.starts_ns < self._ledger.terms_ns]
-        noted_ns = max(
-            (self._debt.moved_ns[one] for one in old if self._moved_amounts.get(one) == 0), default=0
-        )
+        moves = [self._moves[one] for one in old if one in self._moves]
+        noted_ns = max((one.until_ns for one in moves if one.amount == 0), default=0)
         unknown = {}
         for month, time_ns in starts.items():
             if time_ns < self._range.start.time_ns:
@@ -188,7 +183,7 @@ class _CreditReplayer(QueuedReplayer):
             _limited(amount),
             is_paid=self._marks.get(offset, UNMARKED).is_paid,
             is_recurring=window is not None,
-            is_moved=offset in self._debt.moved_ns,
+            is_moved=offset in self._moves,
             paid_month=month_number(paid_ns, self._ledger.features[self._feature_index].zone),
             paid_ns=paid_ns,
             price=payment.price,
@@ -202,7 +197,8 @@ class _CreditReplayer(QueuedReplayer):
         self, grant: ReplayGrant, window: WindowCounter | None, first_amount: int, time_ns: int
     ) -> CreditState:
         """Return a credit's state before an instant."""
-        offset, moved_ns = grant.offset, self._debt.moved_ns.get(grant.offset, TIME_END_NS)
+        offset = grant.offset
+        moved_ns = self._moves[offset].until_ns if offset in self._moves else TIME_END_NS
         # Money that goes back within a second applies from the end of that second, which may end the month.
         returns = [one for one in self._returns.get(offset, ()) if one[0] <= time_ns]
         until_ns = time_ns + any(returned_ns == time_ns for returned_ns, _ in returns)
@@ -214,7 +210,7 @@ class _CreditReplayer(QueuedReplayer):
             if one.grant == offset and one.since_ns < until_ns
         ]
         most = max([first_amount, *(amount for _, amount in (*steps, *chosen))])
-        amount = self._moved_amounts[offset] if moved_ns < time_ns else steps[-1][1]
+        amount = self._moves[offset].amount if moved_ns < time_ns else steps[-1][1]
         counters: Sequence[WindowCounter] = grant.counters if window is None else [window]
         changed = [at for at, one in (*steps[1:], *chosen) if one != most]
         return CreditState(

@@ -10,7 +10,6 @@ from tallymark_protocol.messages import MovedGrant
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.fold.erased_accounts import Erased
 from tallymark_store.ledger.grants.grant_events import key_of
-from tallymark_store.ledger.notes import GrantMoved
 from tallymark_store.ledger.reads.refunded_credits import unmoved_amounts
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.state import LedgerState
@@ -25,14 +24,10 @@ def moved_grants(
     A grant is left out if it has been unlimited, or if the ledger may lack its amount at the move.
     """
     chain, rows = (account, feature_index), ledger.tables.grants
-    moves = {(one.grant, one.offset) for one in ledger.notes.of(*chain, GrantMoved)}
-    if not moves or not ledger.is_recounted(feature_index):
+    had = {grant: one.amount for grant, one in ledger.notes.terms_at_moves(*chain).items()}
+    if not had or not ledger.is_recounted(feature_index):
         return []
-    first, had = dict[int, int](), dict[int, int]()
-    for former in ledger.notes.former_terms(*chain):
-        first.setdefault(former.grant, former.amount)
-        if (former.grant, former.offset) in moves:
-            had.setdefault(former.grant, former.amount)
+    first = {grant: one.amount for grant, one in ledger.notes.first_terms(*chain).items()}
     uid = ledger.features[feature_index].uid
     ids_by_row = {ledger.find_grant(*chain, key_of(account, uid, encode_event_id(one))): one for one in ids}
     row_of = {rows["offset"].item(row): row for row in ledger.tables.chain(*chain)}

@@ -17,7 +17,6 @@ from tallymark_protocol.definitions.payments import Payment, hashed
 from tallymark_protocol.messages import RefundedCredits
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.erased_accounts import Erased
-from tallymark_store.ledger.notes import FormerTerms, GrantMoved
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.debt import ONE_TIME
 from tallymark_store.ledger.recount.replay_state import ReplayGrant
@@ -84,12 +83,11 @@ def _amounts_of(ledger: LedgerState, account: int, feature_index: int, grant: Re
     notes, chain = ledger.notes, (account, feature_index)
     ends = [0, *(until_ns for until_ns, _ in grant.terms)]
     amounts = [(start_ns, one.amount) for start_ns, (_, one) in zip(ends, grant.terms, strict=False)]
-    moves = {one.offset for one in notes.of(*chain, GrantMoved) if one.grant == grant.offset}
-    former = (one for one in notes.of(*chain, FormerTerms) if one.grant == grant.offset)
-    if (moved_ns := next((one.until_ns for one in former if one.offset in moves), None)) is None:
+    if (moved := notes.terms_at_moves(*chain).get(grant.offset)) is None:
         return amounts
     later = [one for one in notes.amounts_after_moves(*chain).values() if one.grant == grant.offset]
-    return [one for one in amounts if one[0] < moved_ns] + [(one.since_ns, one.amount) for one in later]
+    earlier = [one for one in amounts if one[0] < moved.until_ns]
+    return earlier + [(one.since_ns, one.amount) for one in later]
 
 
 def _after_erasure(ledger: LedgerState, account: int, grant: int, amounts: _Amounts) -> _Amounts:

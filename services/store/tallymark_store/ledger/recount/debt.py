@@ -19,7 +19,7 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.debt_moves import BACK_SUFFIX
 from tallymark_protocol.definitions.features import EVERY_ADDED, UNLIMITED
 from tallymark_protocol.periods.zones import TIME_END_NS
-from tallymark_store.ledger.notes import DebtMove, FormerTerms, GrantMoved, Notes
+from tallymark_store.ledger.notes import DebtMove, Notes
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.grant_order import DrawableWindow, GrantOrder
 from tallymark_store.ledger.recount.replay_state import ReplayGrant, has_trial
@@ -148,22 +148,13 @@ class DebtReplay:
 
     def has_moved(self, grant: ReplayGrant, time_ns: int) -> bool:
         """Return whether a join has set a grant's amount to 0 by `time_ns`, which is no refund."""
-        return self.moved_ns.get(grant.offset, TIME_END_NS + 1) <= time_ns
+        return self._moved_ns.get(grant.offset, TIME_END_NS + 1) <= time_ns
 
     @cached_property
-    def moved_ns(self) -> dict[int, int]:
+    def _moved_ns(self) -> dict[int, int]:
         """By a grant's offset, when a join first moved it."""
-        chain, changed, found = (
-            (self._grants.account, self._grants.feature_index),
-            dict[int, int](),
-            dict[int, int](),
-        )
-        for terms in self._notes.of(*chain, FormerTerms):
-            changed[terms.offset] = min(terms.until_ns, changed.get(terms.offset, TIME_END_NS))
-        for move in self._notes.of(*chain, GrantMoved):
-            if move.offset in changed:
-                found[move.grant] = min(changed[move.offset], found.get(move.grant, TIME_END_NS))
-        return found
+        moves = self._notes.terms_at_moves(self._grants.account, self._grants.feature_index)
+        return {grant: terms.until_ns for grant, terms in moves.items()}
 
     def _move(self, move: DebtMove) -> None:
         """Receive debt or hand it over: a join takes all debt, a separation only what its join brought."""
