@@ -12,10 +12,7 @@ from typing import Any, Final
 import msgspec
 
 FAILED_REFUND: Final = ("failed", "canceled")  # the statuses of a refund that has paid nothing back
-STOPPED: Final = (
-    "unpaid",
-    "canceled",
-)  # the statuses of a subscription whose invoices Stripe retries no more
+STOPPED: Final = ("unpaid", "canceled")  # of a subscription whose invoices Stripe retries no more
 RECHARGE_KEY: Final = "tallymark_recharge"  # in a payment's metadata
 _CLOSED: Final = frozenset({"won", "lost", "warning_closed", "prevented"})  # states of a dispute
 

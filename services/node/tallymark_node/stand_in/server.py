@@ -48,15 +48,14 @@ class StandIn:
     """The HTTP side of an account. `start` it, `close` it.
 
     Args:
-        account: its time must be the machine's plus `ahead_s` if the stand-in is to follow a test clock.
+        account: its time must be the machine's plus `ahead_ns` if the stand-in is to follow a test clock.
         webhook_url: where events go.
         keeps_time: whether each request first calls `catch_up`. Otherwise a test decides when time passes.
 
     Attributes:
         api: counts the reads, and knows what the key may not read.
         url: where it listens.
-        ahead_s: by how much the account's time is ahead of the machine's, to follow the server's test clock.
-        ahead_ns: the same exactly, so that a payment just after midnight gets the new day.
+        ahead_ns: by how much the account's time is ahead of the machine's, to follow the server's test clock.
         on_response: awaited between reading the objects and sending them, for tests that delay or fail a
             response. It may return a status and a document to send instead.
     """
@@ -72,8 +71,16 @@ class StandIn:
         self._server = HttpServer(handlers, Admission(), None, lambda: OPEN_CALLERS)
         self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=20))
         self._customers: dict[str, str] = {}  # by the account that an action has named
-        self.ahead_s = 0
         self.ahead_ns = 0
+
+    @property
+    def ahead_s(self) -> int:
+        """`ahead_ns` in whole seconds."""
+        return self.ahead_ns // 10**9
+
+    @ahead_s.setter
+    def ahead_s(self, seconds: int) -> None:
+        self.ahead_ns = seconds * 10**9
 
     async def start(self, port: int = 0) -> None:
         """Listen. Raises OSError."""
@@ -114,8 +121,6 @@ class StandIn:
                     time_us = round(dt.datetime.fromisoformat(time).timestamp() * 10**6)
                     ahead_ns = time_us * 1_000 - RealClock().now_ns()
                     # A slow response must not turn the time back.
-                    if (ahead_s := ahead_ns // 10**9) != self.ahead_s - 1:
-                        self.ahead_s = ahead_s
                     if not 0 < self.ahead_ns - ahead_ns < 10**9:
                         self.ahead_ns = ahead_ns
         self.account.catch_up()
