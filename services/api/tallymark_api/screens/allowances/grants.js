@@ -83,6 +83,7 @@ function changeForm(account, { feature, id, ...opened }, zone, unit) {
     const wanted = { ...known, amount: amount || null, limit, max_overage: most || null, expires_at: expiry, label, paid: Boolean(paid) };
     const notes = differences(inWords(known), inWords(wanted));
     if (!notes.length) throw new Error("the form has no changes");
+    if (known.paid && wanted.paid && amount && Number(amount) < Number(known.amount)) notes.push("Lowering paid credits is booked as a refund. It pays no money back.");
     return { says: `The grant of ${titleOf("feature", feature)} changes now. The ${inCents(known.used, unit)} that it has covered stay covered.`, notes, work: () => put(wanted), undo: () => put(known) };
   }, ...markFields(opened), limitFields("", opened));
 }
