@@ -12,6 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import (
     Allowance,
@@ -149,8 +150,8 @@ async def test_a_customer_leaves_stripe_and_returns_under_another_id(shop):
     ]
 
 
-@pytest.mark.parametrize("second", ["sender", "bill"])
-@pytest.mark.parametrize("first", ["sender", "bill", "credit_note"])
+@pytest.mark.parametrize("second", rest_for_release(["sender", "bill"], 1))
+@pytest.mark.parametrize("first", rest_for_release(["sender", "bill", "credit_note"], 2))
 async def test_a_correction_and_its_revert_have_a_carrier_each(shop, first, second):
     await map_customer(shop, "acme")
     await use_march(shop, "acme")
@@ -171,7 +172,7 @@ async def test_a_correction_and_its_revert_have_a_carrier_each(shop, first, seco
     assert await shop.client.adjustments.unsent(OVERAGE) == []
 
 
-@pytest.mark.parametrize("is_credited", [False, True])
+@pytest.mark.parametrize("is_credited", rest_for_release([False, True], 1))
 async def test_a_correction_is_reverted_before_the_customer_gets_its_stripe_id(shop, is_credited):
     await use_march(shop, "acme")
     await correct_march(shop)
@@ -197,8 +198,8 @@ async def test_a_join_after_the_closing_leaves_the_old_month_off_the_payers_stri
     assert await exported(shop, "04") == {"acme": 20, "labs": 37}
 
 
-@pytest.mark.parametrize("change", [30, -60])
-@pytest.mark.parametrize("is_mapped", [True, False])
+@pytest.mark.parametrize("change", rest_for_release([30, -60], 1))
+@pytest.mark.parametrize("is_mapped", rest_for_release([True, False], 1))
 async def test_the_former_payer_has_the_adjustment_after_a_separation(shop, is_mapped, change):
     await map_customer(shop, "acme")
     await map_customer(shop, "labs")
@@ -265,7 +266,7 @@ async def test_late_usage_of_an_account_that_is_erased_at_once_is_invoiced_once(
     assert sum((await exported(shop, "04", reported="true")).values()) == 80
 
 
-@pytest.mark.parametrize("is_mapped", [True, False])
+@pytest.mark.parametrize("is_mapped", rest_for_release([True, False], 1))
 async def test_late_usage_crosses_a_plans_allowance_and_the_billing_day_changes(shop, is_mapped):
     """The plan includes 100 calls. Two bills are named 2027-05: they end on 15 and on 25 May."""
     await shop.client.plans.create(Plan("pro", {"api": Allowance(100, limit="soft")}))
@@ -289,7 +290,7 @@ async def test_late_usage_crosses_a_plans_allowance_and_the_billing_day_changes(
         assert await exported(shop, "06", column, reported="true") == {}
 
 
-@pytest.mark.parametrize("is_mapped", [True, False])
+@pytest.mark.parametrize("is_mapped", rest_for_release([True, False], 1))
 async def test_late_usage_of_march_turns_free_calls_of_april_into_overage(shop, is_mapped):
     """Of the 100 free calls, March has used 60, and April the other 40."""
     shop.stripe.customer("cus_acme")
@@ -364,7 +365,7 @@ async def test_an_invoice_and_an_invoice_run_keep_their_parts_from_a_later_strip
     assert (await by_command(address, "04"), await by_command(address, "04", "--reported")) == (0, 5)
 
 
-@pytest.mark.parametrize("carrier", ["invoice", "bill", "sender"])
+@pytest.mark.parametrize("carrier", rest_for_release(["invoice", "bill", "sender"], 1))
 async def test_an_adjustment_that_is_reopened_twice_gets_one_new_carrier(shop, address, monkeypatch, carrier):
     """A sender has reported 30, and is deleted between its claim of another 80 and their report."""
 
@@ -398,7 +399,7 @@ async def test_an_adjustment_that_is_reopened_twice_gets_one_new_carrier(shop, a
     assert sum(reported) == 210 - 80 * (carrier == "invoice")
 
 
-@pytest.mark.parametrize("status", [422, 401])
+@pytest.mark.parametrize("status", rest_for_release([401, 422], 1))
 async def test_an_address_that_refuses_until_april_is_closed_gets_no_part_twice(shop, receiver, status):
     sender = await send_only_to(shop, receiver)
     await use_march(shop, "acme")
@@ -480,7 +481,7 @@ async def test_a_missing_report_of_the_closed_month_itself_stays_listed_and_reop
     assert [await exported(shop, month) for month in ("04", "05")] == [{}, {}]
 
 
-@pytest.mark.parametrize("late", ["list", "next_invoice"])
+@pytest.mark.parametrize("late", rest_for_release(["next_invoice", "list"], 1))
 async def test_a_customer_that_moves_to_stripe_is_not_invoiced_there_for_earlier_months(shop, late):
     await shop.client.senders.update((await shop.sender()).id, late=late)
     await use_march(shop, "acme")
@@ -495,7 +496,7 @@ async def test_a_customer_that_moves_to_stripe_is_not_invoiced_there_for_earlier
     assert (sum(shop.invoiced()), await shop.listed()) == (7, {"no_price": 100})
 
 
-@pytest.mark.parametrize("is_mapped_first", [True, False])
+@pytest.mark.parametrize("is_mapped_first", rest_for_release([True, False], 1))
 async def test_two_senders_get_an_adjustment_each_and_the_export_has_it_once(shop, receiver, is_mapped_first):
     await shop.client.senders.create(OVERAGE, url=receiver.url)
     shop.stripe.customer("cus_acme")
@@ -541,6 +542,7 @@ async def test_keys_that_may_not_manage_an_account_cannot_take_its_adjustment_of
     assert await exported(shop, "04") == {"acme": 80}
 
 
+@pytest.mark.release
 async def test_a_job_that_settles_and_reopens_all_the_time_shares_late_usage_with_a_sender(shop):
     """Late events of 1 to 40 calls add up to 820."""
     documents = []

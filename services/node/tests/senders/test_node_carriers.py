@@ -9,6 +9,7 @@ import io
 
 import aiohttp
 import pytest
+from tests.plugins.tiers import rest_for_release
 
 from tallymark import Allowance, AlreadyExistsError, Event, NotFoundError
 from tallymark_alerts.senders.usage import ClusterUsage
@@ -92,7 +93,7 @@ async def test_customers_who_are_invoiced_by_hand_have_their_adjustments_in_the_
     assert await shop.client.adjustments.unsent(OVERAGE) == []
 
 
-@pytest.mark.parametrize("change", [80, -60])
+@pytest.mark.parametrize("change", rest_for_release([80, -60], 1))
 @pytest.mark.parametrize("carrier", ["sender", "credit_note", "bill"])
 async def test_an_account_that_is_mapped_later_gets_only_what_nothing_else_has_carried(shop, change, carrier):
     await use_march(shop, "acme")
@@ -141,7 +142,7 @@ async def share_customer(shop):
     return lambda: map_customer(shop, "labs")
 
 
-@pytest.mark.parametrize("change", [80, -60])
+@pytest.mark.parametrize("change", rest_for_release([80, -60], 1))
 @pytest.mark.parametrize("hinder", [pause, delete, lose_customer, share_customer])
 async def test_a_bill_carries_what_a_sender_cannot_report_and_the_sender_never_repeats_it(
     shop, hinder, change
