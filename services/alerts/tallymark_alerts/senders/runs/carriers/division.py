@@ -76,7 +76,7 @@ class Division:
         self._figures = figures
         # The `changed` of a part within reach, and beyond. A time can't tell the accounts of a line apart.
         self._near = (figures.reach_ns, line.end_ns) if figures.has_all_accounts else None
-        start_ns = min(part.start_ns for part in line.ranges)
+        start_ns = min((part.start_ns for part in line.ranges), default=line.start_ns)
         self._far = (start_ns, max(start_ns, figures.reach_ns)) if figures.has_all_accounts else None
         self._parts = list(line.adjustments)  # as they will be; new ones have no id
         self._open: list[int] = []  # the indexes of the open parts within reach
