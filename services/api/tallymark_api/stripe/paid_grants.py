@@ -66,14 +66,19 @@ async def read_grant(client: AsyncClient, found: PaidGrant) -> Bought | None:
             if event.offset != found.offset or event.id is None or terms is None or terms.amount is None:
                 return None
             place = found.account_id, found.feature, event.id, event.offset, event.stored_at_ns // SECOND_NS
-            grant = Bought(*place, terms.amount, terms.amount, terms.amount, found.payment)
+            # The payment may have a later note, which the grant couldn't follow.
+            payment = found.payment._replace(returned=terms.payment and terms.payment.returned)
+            grant = Bought(*place, terms.amount, terms.amount, terms.amount, payment)
         elif (
             terms
             and terms.changes == encode_event_id(grant.id)
             and not is_of_join(encode_event_id(event.id or ""))
         ):
             if terms.payment is not None and terms.payment.returned is not None:
-                grant = grant._replace(followed_ns=terms.starts_ns or end_of(event.stored_at_ns // SECOND_NS))
+                grant = grant._replace(
+                    payment=grant.payment._replace(returned=terms.payment.returned),
+                    followed_ns=terms.starts_ns or end_of(event.stored_at_ns // SECOND_NS),
+                )
             elif terms.amount is not None:
                 former = *grant.formerly_chosen, (event.stored_at_ns, grant.chosen)
                 grant = grant._replace(chosen=terms.amount, formerly_chosen=former)

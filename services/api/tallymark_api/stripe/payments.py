@@ -153,8 +153,10 @@ class Payments:
                     grants[index] = await self._follow(name, grant, money_for(grant))
                 except InvalidRequestError, NotFoundError:  # say, an erased account has the credits
                     is_done = False
-            for grant in others:
-                await self._note_money(grant, money_for(grant))
+                    followed.remove((grant.account_id, grant.offset))
+            for one in found:
+                if (one.account_id, one.offset) not in followed:
+                    await self._note_money(unchanged := _without_events(one), money_for(unchanged))
             if money.refunded and (
                 not is_done or await are_untraceable(self._client, self._coordinator, erased)
             ):
@@ -261,7 +263,7 @@ class Payments:
         await store_change(self._client, grant.feature, *events)
 
     async def _note_money(self, grant: Bought, money: Money) -> None:
-        """Note what went back for a grant whose events are erased or gone. The roll-forward shows it."""
+        """Note what went back for a grant that can't be changed. The roll-forward shows it."""
         for change in returns.changes_of(grant, money, 0):
             self._check_owner()
             asked = ErasedGrantReturn(grant.account_id, grant.offset, change.returned, change.since_ns)

@@ -3,9 +3,12 @@
 The shops and their units are those of `test_node_finance_stories`.
 """
 
+from decimal import Decimal
+
 import pytest
 
 from ..features.test_node_draws import at
+from ..stripe import stripe_site
 from ..stripe.test_node_payment_stories import unpaid
 from .test_node_finance_stories import (  # noqa: F401
     buy_at_stripe,
@@ -145,3 +148,103 @@ async def test_an_erased_buyers_lost_dispute_takes_the_moved_credits_and_is_list
     await shop.move("03-15")
     await eventually(lambda: shop.balance("globex"), (0, 0))
     assert sum((await unpaid(shop)).values()) == 2_500
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "refund, erase acme",
+        "refund, join, erase acme",
+        "join, refund, erase acme",
+        "refund, join, leave, erase globex",
+        "join, refund, leave, erase globex",
+        "join, refund, erase acme, erase globex",
+        "join, refund, separate, erase acme",
+    ],
+)
+async def test_a_refund_that_fails_after_an_erasure_comes_back_as_at_stripe(stripe_shop, steps):
+    shop, accounts = stripe_shop, stripe_shop.client.accounts
+    bought = await buy_at_stripe(shop)
+    await shop.use(1_000)
+    await shop.use(500, "globex")  # its free $5
+    for day, step in enumerate(steps.split(", "), 13):
+        await shop.move(f"03-{day}")
+        if step == "refund":
+            refund = shop.stripe.refund(bought, 60)
+            await shop.deliver()
+            if steps.startswith("join"):
+                await eventually(lambda: shop.balance("globex"), (1_000, 0))
+        elif step == "join":
+            await accounts.join("acme", into="globex")
+        elif step in {"separate", "leave"}:
+            await accounts.separate("acme", move_credits=step == "separate")
+        else:
+            await accounts.erase(step.split()[1], wait=60)
+    await shop.move("04-02")
+    await shop.client.close_bills("2027-03")
+    shop.stripe.fail_refund(refund)
+    await shop.deliver()
+    await shop.move("04-03")
+    if steps.endswith(("join, erase acme", "join, refund, erase acme")):
+        await eventually(lambda: shop.balance("globex"), (4_500, 0))  # with April's free $5
+        assert await stripe_figures(shop, 4) == [{"opening": 10, "refunded": 30, "closing": 40}]
+    else:
+        assert await stripe_figures(shop, 4) == [{"refunded": 30, "written_off": -30}]
+
+
+@pytest.mark.parametrize("heir", [None, "initech"])
+async def test_a_refund_shows_after_the_erasure_of_a_payer_that_has_kept_the_credits(stripe_shop, heir):
+    shop, accounts = stripe_shop, stripe_shop.client.accounts
+    bought = await buy_at_stripe(shop)
+    await shop.use(1_000)
+    await shop.use(500, "globex")  # its free $5
+    await shop.use(500, "initech")
+    await accounts.join("acme", into="globex")
+    await accounts.separate("acme", move_credits=False)
+    if heir:
+        await accounts.join("globex", into=heir)
+    await accounts.erase("globex", wait=60)
+    await shop.move("04-02")
+    shop.stripe.refund(bought, 90)
+    await shop.deliver()
+    await shop.move("04-03")
+    await shop.compare()
+    rest = {"opening": 40} if heir else {"written_off": 40}
+    assert await stripe_figures(shop, 4) == [{"refunded": -45, "used": 5, **rest}]
+    assert await unpaid(shop) == {"refunded_credits": 500}
+    await eventually(lambda: shop.balance("initech"), (500, 0))  # April's free $5
+
+
+@pytest.mark.parametrize("dollars", [40, 20])
+async def test_an_erased_grant_stays_as_low_as_support_has_set_it(stripe_shop, dollars):
+    shop = stripe_shop
+    bought = await buy_at_stripe(shop)
+    (pack,) = (one for one in await shop.client.grants("acme", "ai") if one.paid)
+    await shop.client.change_grant("acme", "ai", pack.id, amount=Decimal(dollars))
+    await shop.move("03-14")
+    refund = shop.stripe.refund(bought, 60)
+    await shop.deliver()
+    await shop.client.accounts.erase("acme", wait=60)
+    await shop.move("04-02")
+    shop.stripe.fail_refund(refund)
+    await shop.deliver()
+    await shop.move("04-03")
+    assert await stripe_figures(shop, 3) == [{"bought": 50, "refunded": -30, "written_off": -20}]
+    back = {"refunded": dollars - 20, "written_off": 20 - dollars}
+    assert await stripe_figures(shop, 4) == [back if dollars > 20 else {}]
+
+
+async def test_an_erasure_leaves_the_payer_what_support_has_given_back_after_a_refund(stripe_shop):
+    shop = stripe_shop
+    bought = await buy_at_stripe(shop)
+    await shop.use(500, "globex")  # its free $5
+    shop.stripe.refund(bought, 60)
+    await shop.deliver()
+    await shop.move("03-14")
+    (pack,) = (one for one in await shop.client.grants("acme", "ai") if one.paid)
+    await shop.client.change_grant("acme", "ai", pack.id, amount=Decimal(45))
+    await load(shop, 1_000, stripe_site.at("03-13"))
+    await shop.client.accounts.join("acme", into="globex")
+    await shop.client.accounts.erase("acme", wait=60)
+    await shop.client.loads.revert("calls", "logs")
+    await eventually(lambda: shop.balance("globex"), (4_500, 0))

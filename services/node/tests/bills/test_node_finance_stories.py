@@ -51,8 +51,11 @@ class Books(Shop):
         found, sums = await super().figures(month), Counter()
         for line in await self.lines(month, by_account=True):
             sums.update({name: getattr(line, name) for name in ROLLED_AMOUNTS})
+        before = await super().figures(month - 1)
+        if await super().figures(month) != found:  # a moved grant was revised between the reads
+            return await self.figures(month)
         assert {name: float(amount) for name, amount in sums.items() if amount} == found
-        assert (await super().figures(month - 1)).get("closing") == found.get("opening")
+        assert before.get("closing") == found.get("opening")
         return found
 
     async def join(self, account, into):

@@ -71,7 +71,12 @@ def totals_before(purchase: Purchase, month: int, unit: Unit) -> dict[Key, int]:
     amount = had + sum(
         state.amount - part.credit.first_amount for part, state in zip(purchase[1:], states[1:], strict=False)
     )
-    amount = max(amount if first.chosen is None else min(amount, first.chosen), 0)
+    if first.chosen is not None:
+        since_ns, chosen = first.chosen
+        # An erased account's grant can't follow the change, such as a refund that has failed.
+        is_followed = any(one.changed_ns >= since_ns for one in states[1:])
+        amount = min(amount, chosen) if is_followed else chosen
+    amount = max(amount, 0)
     credit_count, price, currency = _price_of(bought, max(first.most, amount), unit)
     returned = first.returned or Returned()
     refunded, gone = (

@@ -47,7 +47,7 @@ class PaymentCalls:
 
     @handles
     async def note_return(self, call: ErasedGrantReturn) -> PaidGrants:
-        """Log what went back of the payment for an erased account's grant, and wait for the commit."""
+        """Log what went back of the payment for a grant that can't change, and wait for the commit."""
         partition, generation = self._serving(partition_of(call.account_id, self._partition_count))
         change = SetReturned(call.account_id, call.offset, call.returned, call.since_ns)
         self._store.control_records.append_ledger_change(self._store.leading(partition.partition), change)
@@ -61,10 +61,10 @@ class PaymentCalls:
         partition, generation = self._serving(partition_of(account, self._partition_count))
         feature_index = await find_feature_index(self._store, partition, call.feature)
         await self._store.ledger_keeper.wait_recounted(partition, [(account, feature_index)])
-        erased = partition.judged.erased
-        found = moved_grants(partition.judged.ledger, erased, account, feature_index, call.ids)
+        is_erased = partition.judged.erased.offset_of(account) >= 0
+        found = moved_grants(partition.judged.ledger, account, feature_index, call.ids)
         await self._wait_committed(partition, generation)
-        return MovedGrants(found, is_erased=erased.offset_of(account) >= 0)
+        return MovedGrants(found, is_erased)
 
     def _serving(self, number: int) -> tuple[Partition, int]:
         store = self._store

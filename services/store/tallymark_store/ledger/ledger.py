@@ -202,7 +202,9 @@ class Ledger(LedgerState):
                 set_recharges(self, change, offset, append_ns)
             case SetReturned():
                 since_ns = min(change.since_ns or append_ns, append_ns)
-                noted = PaymentChange(change.grant, since_ns, Payment(returned=change.returned))
+                noted = PaymentChange(
+                    change.grant, since_ns, Payment(returned=change.returned), is_missed=True
+                )
                 self.payments.add(change.account, noted, offset)
             case Recount() if self.is_recounted(feature_index := self.feature_index_of(change.feature)):
                 apply_recounts(self, change, feature_index, offset, append_ns, version=version)

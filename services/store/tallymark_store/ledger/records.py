@@ -312,7 +312,7 @@ class SetRecharges(msgspec.Struct, frozen=True, tag="recharges", forbid_unknown_
 
 
 class SetReturned(msgspec.Struct, frozen=True, tag="returned", forbid_unknown_fields=True):
-    """Notes what went back of the payment for an erased account's grant. From rules version 15 on."""
+    """Notes what went back of the payment for a grant that can't change. From rules version 15 on."""
 
     account: Annotated[int, msgspec.Meta(ge=0)]
     grant: int  # the offset of the event that created the grant

@@ -122,9 +122,11 @@ class CreditState(NamedTuple):
     most: int  # the highest amount so far
     used: int  # with the debt that it has paid
     rest: Literal["left", "expired", "written_off", "moved"]  # what has become of the unused credits
-    chosen: int | None  # the amount that the grant was given after its move
+    # The start and the amount of the last change after its move, or of the last one that it has missed.
+    chosen: tuple[int, int] | None
     returned: Returned | None
     lowered_ns: int  # when the amount last fell, or money last went back
+    changed_ns: int  # since when it has had `amount`; 0 if always
 
 
 class Credit(Message, frozen=True, gc=False):

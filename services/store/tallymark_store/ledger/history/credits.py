@@ -17,6 +17,7 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.history.queued_replay import QueuedReplayer
 from tallymark_store.ledger.notes import AccountSettled
+from tallymark_store.ledger.reads.unmoved_amounts import Amounts, missed_amounts
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.debt import ONE_TIME, WRITE_OFF
 from tallymark_store.ledger.recount.ended_months import EndedMonths
@@ -94,7 +95,6 @@ class _CreditReplayer(QueuedReplayer):
         self._names, self._stops = names, sorted(starts.items(), reverse=True)
         self._marks, self._payments = ledger.marks.of(grants.account), ledger.payments.of(grants.account)
         self._returns = ledger.payments.returns(grants.account)
-        self._chosen = ledger.notes.amounts_after_moves(*chain).values()
         self._deleted_ns = deleted_ns
         self._settled_ns = min(
             [deleted_ns, *(one.time_ns for one in ledger.notes.of(*chain, AccountSettled))]
@@ -103,6 +103,11 @@ class _CreditReplayer(QueuedReplayer):
         self._first_amounts = {at: one.amount for at, one in ledger.notes.first_terms(*chain).items()}
         self._moves = ledger.notes.terms_at_moves(*chain)
         wanted = [one for one in grants.all if one.offset in names]
+        self._chosen: dict[int, Amounts] = {}  # by grant, the amounts that its terms don't have
+        for note in ledger.notes.amounts_after_moves(*chain).values():
+            self._chosen.setdefault(note.grant, []).append((note.since_ns, note.amount))
+        for grant in (one for one in wanted if one.offset in self._returns):
+            self._chosen.setdefault(grant.offset, []).extend(missed_amounts(ledger, *chain, grant))
         self._watched = [self._watch(one, None) for one in wanted if one.every in ONE_TIME]
         # By a recurring grant's position in this list, an instant in its next window.
         self._recurring = [one for one in wanted if one.every not in ONE_TIME]
@@ -204,11 +209,7 @@ class _CreditReplayer(QueuedReplayer):
         until_ns = time_ns + any(returned_ns == time_ns for returned_ns, _ in returns)
         since_ns, end_ns = (0, TIME_END_NS) if window is None else (window.start_ns, window.end_ns)
         steps = _amounts(grant, since_ns, min(until_ns, end_ns, moved_ns))
-        chosen = [
-            (one.since_ns, one.amount)
-            for one in self._chosen
-            if one.grant == offset and one.since_ns < until_ns
-        ]
+        chosen = [one for one in self._chosen.get(offset, ()) if one[0] < until_ns]
         most = max([first_amount, *(amount for _, amount in (*steps, *chosen))])
         amount = self._moves[offset].amount if moved_ns < time_ns else steps[-1][1]
         counters: Sequence[WindowCounter] = grant.counters if window is None else [window]
@@ -218,9 +219,10 @@ class _CreditReplayer(QueuedReplayer):
             most,
             min(sum(one.used for one in counters), limits.VALUE_MAX),
             "moved" if moved_ns < time_ns else self._fate(grant, end_ns, time_ns),
-            None if not chosen or chosen[-1][1] == UNLIMITED else chosen[-1][1],
+            None if not chosen or chosen[-1][1] == UNLIMITED else chosen[-1],
             returns[-1][1] if returns else None,
             min(returns[-1][0], time_ns - 1) if returns else max(changed, default=0),
+            steps[-1][0],
         )
 
     def _fate(
@@ -232,9 +234,9 @@ class _CreditReplayer(QueuedReplayer):
         return "written_off" if until_ns < time_ns else "left"
 
 
-def _amounts(grant: ReplayGrant, since_ns: int, until_ns: int) -> list[tuple[int, int]]:
+def _amounts(grant: ReplayGrant, since_ns: int, until_ns: int) -> Amounts:
     """Return each amount that a grant had from an instant until another, after its start. There is one."""
-    found, start_ns = list[tuple[int, int]](), 0
+    found, start_ns = Amounts(), 0
     for end_ns, terms in grant.terms:
         if (start_ns < until_ns and since_ns < end_ns) and (not found or found[-1][1] != terms.amount):
             found.append((start_ns, terms.amount))

@@ -8,16 +8,15 @@ from tallymark_protocol import limits
 from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import MovedGrant
 from tallymark_protocol.values.identifiers import encode_event_id
-from tallymark_store.fold.erased_accounts import Erased
 from tallymark_store.ledger.grants.grant_events import key_of
-from tallymark_store.ledger.reads.refunded_credits import unmoved_amounts
+from tallymark_store.ledger.reads.unmoved_amounts import unmoved_amounts
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import read_int128
 
 
 def moved_grants(
-    ledger: LedgerState, erased: Erased, account: int, feature_index: int, ids: Iterable[str]
+    ledger: LedgerState, account: int, feature_index: int, ids: Iterable[str]
 ) -> list[MovedGrant]:
     """Return an account's moved grants, with their ids if those are among `ids`.
 
@@ -37,7 +36,7 @@ def moved_grants(
         # A move before rules version 13 is noted long after it has lowered the amount.
         if (offset := grant.offset) not in had or grant.starts_ns < ledger.terms_ns:
             continue
-        since_ns, amount = unmoved_amounts(ledger, erased, *chain, grant)[-1]
+        since_ns, amount = unmoved_amounts(ledger, *chain, grant)[-1]
         if UNLIMITED not in {first[offset], had[offset], amount}:
             used = min(read_int128(rows["used"][row_of[offset]]), limits.VALUE_MAX)
             change = (since_ns, amount) if offset in changed or amount != had[offset] else None

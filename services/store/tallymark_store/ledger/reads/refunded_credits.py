@@ -17,13 +17,11 @@ from tallymark_protocol.definitions.payments import Payment, hashed
 from tallymark_protocol.messages import RefundedCredits
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.erased_accounts import Erased
+from tallymark_store.ledger.reads.unmoved_amounts import Amounts, unmoved_amounts
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.debt import ONE_TIME
-from tallymark_store.ledger.recount.replay_state import ReplayGrant
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import read_int128
-
-_Amounts = list[tuple[int, int]]  # a grant's amounts, each after the instant of its start
 
 
 def refunded_accounts(ledger: LedgerState, erased: Erased, feature_index: int, first: int) -> Iterator[int]:
@@ -41,9 +39,7 @@ def refunded_accounts(ledger: LedgerState, erased: Erased, feature_index: int, f
             yield account
 
 
-def refunded_credits(
-    ledger: LedgerState, erased: Erased, account: int, feature_index: int
-) -> list[RefundedCredits]:
+def refunded_credits(ledger: LedgerState, account: int, feature_index: int) -> list[RefundedCredits]:
     """Return the used credits of an account's paid grants that were paid back, at any time."""
     paid, grants = set(ledger.marks.paid(account, ever=False)), ledger.tables.grants
     if not paid or not ledger.is_recounted(feature_index):
@@ -57,7 +53,7 @@ def refunded_credits(
     for grant in AccountGrants(ledger, account, feature_index).all if any(used.values()) else ():
         if not used.get(grant.offset):
             continue
-        amounts = unmoved_amounts(ledger, erased, account, feature_index, grant)
+        amounts = unmoved_amounts(ledger, account, feature_index, grant)
         payment, bought = payments.get(grant.offset, Payment()), used[grant.offset]
         if payment.price is not None and amounts[0][1] > 0:  # the other credits are a gift
             bought = min(bought, amounts[0][1]) if payment.price else 0
@@ -69,37 +65,7 @@ def refunded_credits(
     return found
 
 
-def unmoved_amounts(
-    ledger: LedgerState, erased: Erased, account: int, feature_index: int, grant: ReplayGrant
-) -> _Amounts:
-    """Return the amounts that a grant would have had without a join, and without an erasure."""
-    amounts = _amounts_of(ledger, account, feature_index, grant)
-    if erased.offset_of(account) >= 0:
-        amounts += _after_erasure(ledger, account, grant.offset, amounts)
-    return amounts
-
-
-def _amounts_of(ledger: LedgerState, account: int, feature_index: int, grant: ReplayGrant) -> _Amounts:
-    notes, chain = ledger.notes, (account, feature_index)
-    ends = [0, *(until_ns for until_ns, _ in grant.terms)]
-    amounts = [(start_ns, one.amount) for start_ns, (_, one) in zip(ends, grant.terms, strict=False)]
-    if (moved := notes.terms_at_moves(*chain).get(grant.offset)) is None:
-        return amounts
-    later = [one for one in notes.amounts_after_moves(*chain).values() if one.grant == grant.offset]
-    earlier = [one for one in amounts if one[0] < moved.until_ns]
-    return earlier + [(one.since_ns, one.amount) for one in later]
-
-
-def _after_erasure(ledger: LedgerState, account: int, grant: int, amounts: _Amounts) -> _Amounts:
-    """Return the amounts that an erased account's grant is paid for. Only its payment follows a refund."""
-    (_, bought), (_, last) = amounts[0], amounts[-1]
-    returns = ledger.payments.returns(account).get(grant, ())
-    parts = [(time_ns, one.paid_part(bought)) for time_ns, one in returns]
-    chosen = bought if any(part == last for _, part in parts) else last
-    return [] if UNLIMITED in {bought, last} else [(time_ns, min(part, chosen)) for time_ns, part in parts]
-
-
-def _paid_back(amounts: _Amounts, used: int) -> Iterator[tuple[int, int]]:
+def _paid_back(amounts: Amounts, used: int) -> Iterator[tuple[int, int]]:
     """Yield when a grant has lost used credits that it never got back, and how many."""
     covered = [(time_ns, used if one == UNLIMITED else min(one, used)) for time_ns, one in amounts]
     reached = covered[-1][1]

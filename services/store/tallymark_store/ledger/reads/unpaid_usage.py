@@ -38,7 +38,7 @@ def unpaid_page(
     starts = month_start_range(ended.ledger, feature_index, spec, now_ns)
     count, shed_months = min(accounts_per_page(starts), _PAGE_ACCOUNTS_MAX), ended.shed_months(starts)
     accounts = _candidates(ended, erased, feature_index, shed_months, cursor, count + 1)
-    rows = (_row(ended, erased, one, feature_index, shed_months, spec, now_ns) for one in accounts[:count])
+    rows = (_row(ended, one, feature_index, shed_months, spec, now_ns) for one in accounts[:count])
     return UnpaidPage([row for row in rows if row], accounts[count] if len(accounts) > count else -1)
 
 
@@ -62,7 +62,6 @@ def _candidates(
 
 def _row(
     ended: EndedMonths,
-    erased: Erased,
     account: int,
     feature_index: int,
     shed_months: list[int],
@@ -92,7 +91,7 @@ def _row(
     debt = open_debt(ledger, account, feature_index, now_ns)
     move = ledger.notes.debt_moves(account, feature_index).get(WRITE_OFF)
     written_off = move.amount if move and is_selected(move.time_ns) else 0
-    refunded = refunded_credits(ledger, erased, account, feature_index)
+    refunded = refunded_credits(ledger, account, feature_index)
     if not (in_trial or forgiven or debt or written_off or unchecked or refunded):
         return None
     return UnpaidRow(

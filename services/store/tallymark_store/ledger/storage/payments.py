@@ -10,6 +10,8 @@ import msgspec
 from tallymark_protocol.definitions.payments import Payment, Returned, hashed
 from tallymark_store.ledger.storage.account_bytes import AccountBytes
 
+Returns = list[tuple[int, Returned]]
+
 
 class PaymentChange(NamedTuple):
     """What one event sets of a grant's payment."""
@@ -17,6 +19,7 @@ class PaymentChange(NamedTuple):
     grant: int  # the offset of the event that created the grant
     time_ns: int  # the event's append time, or the earlier time from which its amount applies
     payment: Payment
+    is_missed: bool = False  # whether the grant's amount couldn't follow `payment.returned`
 
 
 _encode: Final = msgspec.json.Encoder().encode_lines
@@ -29,17 +32,27 @@ class GrantPayments(AccountBytes):
     def of(self, account: int) -> dict[int, Payment]:
         """Return an account's payments by the grant's offset."""
         found: dict[int, Payment] = {}
-        for grant, _, payment in _decode(self._values.get(account, b"")):
+        for grant, _, payment, _ in _decode(self._values.get(account, b"")):
             found[grant] = found[grant].changed_by(payment) if grant in found else payment
         return found
 
-    def returns(self, account: int) -> dict[int, list[tuple[int, Returned]]]:
+    def returns(self, account: int) -> dict[int, Returns]:
         """Return by grant each `Payment.returned` after its time. A later one replaces the earlier ones."""
-        found: dict[int, list[tuple[int, Returned]]] = {}
-        for grant, time_ns, payment in _decode(self._values.get(account, b"")):
+        found: dict[int, Returns] = {}
+        for grant, time_ns, payment, _ in _decode(self._values.get(account, b"")):
             if payment.returned is not None:
                 found.setdefault(grant, []).append((time_ns, payment.returned))
         return found
+
+    def followed_and_missed(self, account: int, grant: int) -> tuple[Returns, Returns]:
+        """Return the `returns` that a grant's amount has followed, and the later ones."""
+        followed, missed = Returns(), Returns()
+        for one in _decode(self._values.get(account, b"")):
+            if one.grant == grant and one.payment.returned is not None:
+                missed.append((one.time_ns, one.payment.returned))
+                if not one.is_missed:
+                    followed, missed = [*followed, missed[-1]], []
+        return followed, missed
 
     def find(self, stripe_id: str, accounts: Iterable[int]) -> list[tuple[int, int]]:
         """Return the account and the offset of each grant of some accounts that has Stripe's id."""
