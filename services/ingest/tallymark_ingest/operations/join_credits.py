@@ -63,7 +63,7 @@ class _Compared(NamedTuple):
     """The state of a grant when `rebalance` last compared it with its move."""
 
     figures: Figures | erased_moves.Rest | None
-    has_moved: bool
+    moved: int | None = None  # the offset of the grant that the move has made
 
 
 # By the account, the feature and the offset of a grant, then by the name of a move. An erased account's
@@ -243,10 +243,10 @@ async def rebalance(
         with suppress(InvalidRequestError, NotFoundError):  # an account is erased, or an event is gone
             if credit.offset == DEBT_OFFSET:
                 await join_debts.rebalance(own, other, name, is_joined=join.is_joined)
-            elif (
-                await comparison.follow(own, credit.offset, other, name) and not join.is_joined and join.moved
-            ):
-                await comparison.follow(other, (await other.with_id(name)).offset, own, f"{name}/back")
+            else:
+                moved = await comparison.follow(own, credit.offset, other, name)
+                if moved is not None and not join.is_joined and join.moved:
+                    await comparison.follow(other, moved, own, f"{name}/back")
         for one in erased_moves.moves_of(join, credit.feature, credit.offset):
             with suppress(InvalidRequestError, NotFoundError):  # as above, or nothing has moved
                 await comparison.follow_erased(own, one)
@@ -268,43 +268,43 @@ class _Comparison:
             return
         rest = await self._rests.of(source, move)
         seen = self._seen.setdefault((move.source, grants.feature, -1), {})
-        compared = _Compared(rest, has_moved=True)
+        compared = _Compared(rest)
         if rest is not None and seen.get(move.name) != compared:
             seen.pop(move.name, None)
             if await erased_moves.revise(target, move.name, rest):
                 seen[move.name] = compared
 
-    async def follow(self, source: Grants, offset: int, target: Grants, name: str) -> bool:
+    async def follow(self, source: Grants, offset: int, target: Grants, name: str) -> int | None:
         """Revise the grant that a move has made, or move a refilled grant.
 
-        Return whether the grant had moved before this call.
+        Return the offset of the grant that the move has made; None if nothing had moved before this call.
         """
         key = source.account, source.feature, offset
         last = self._seen.get(key, {}).get(name)
         figures = figures_of(await self._balances.of(source, offset))
         if last is not None and last.figures == figures:
-            return last.has_moved
+            return last.moved
         balance = await source.balance(offset)
         if balance is None:
-            return False
+            return None
         is_closed = await source.has_id(f"{name}/out")
         has_credits = _has_rest(balance) and not self._balances.has_expired(balance)
         # The join is read after the balance. If a separation comes later, it also sees the remaining credits,
         # and moves them back.
         if not is_closed and not (has_credits and await self._is_in_force(source)):
-            self._seen.setdefault(key, {})[name] = _Compared(figures_of(balance), has_moved=False)
-            return False
+            self._seen.setdefault(key, {})[name] = _Compared(figures_of(balance))
+            return None
         if not is_closed or not await target.has_id(name):
             await target.check_unerased()
             await move_rest(source, offset, target, name)
-            return False
+            return None
         moved = await target.with_id(name)
         # Forget the target's last comparison: this gateway or another may revise the target.
         self._seen.pop((target.account, target.feature, moved.offset), None)
         is_revised = await _revise(source, balance, target, moved, name)
         if await forwarded_changes.forward(source, balance, target, moved, name) and is_revised:
-            self._seen.setdefault(key, {})[name] = _Compared(figures_of(balance), has_moved=True)
-        return True
+            self._seen.setdefault(key, {})[name] = _Compared(figures_of(balance), moved.offset)
+        return moved.offset
 
     async def _is_in_force(self, grants: Grants) -> bool:
         if not self._join.is_joined:
