@@ -138,10 +138,12 @@ class Payments:
         intent = await self._reader.payment(name)
         refunds = await self._reader.refunds({"payment_intent": name})
         money = Money(intent.charge.amount, refunds, disputes, outcomes)
-        read = [await self._read(name, one, money) for one in found if not one.is_erased]
+        live = [one for one in found if not one.is_deleted]
+        read = [await self._read(name, one, money) for one in live if not one.is_erased]
         grants = await self._priced([one for one in read if one], intent, checkouts)
-        erased = [one for one in found if one.is_erased]
-        is_one_line = returns.is_one_line([*grants, *map(_without_events, erased)], checkouts, money.charged)
+        erased = [one for one in live if one.is_erased]
+        known = [*grants, *map(_without_events, erased if live else found)]
+        is_one_line = returns.is_one_line(known, checkouts, money.charged)
         followed = {(one.account_id, one.offset) for one in grants}
         others = [_without_events(one) for one in found if (one.account_id, one.offset) not in followed]
         money_for = partial(returns.money_for, grants=[*grants, *others], money=money)
@@ -170,7 +172,7 @@ class Payments:
             disputes,
             Charge(money.charged, money.refunded),
             [*map(_record_of, grants)] if is_assigned else [],
-            is_taken_back=is_done and not erased and (is_one_line or bool(checkouts)),
+            is_taken_back=is_done and bool(live) and not erased and (is_one_line or bool(checkouts)),
         )
 
     async def _read(self, name: str, found: PaidGrant, money: Money) -> Bought | None:

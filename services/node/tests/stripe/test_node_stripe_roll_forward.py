@@ -72,7 +72,8 @@ async def test_a_refund_that_fails_and_a_lost_dispute_are_in_their_own_months(sh
     assert await figures(shop, 5) == {"opening": 38, "used": 12, "lost": -50}
 
 
-async def test_a_partial_refund_of_two_features_ties_to_the_cent(shop):
+async def buy_a_bundle(shop):
+    """Buy $5 of credits and 100 pictures for $10."""
     await shop.client.metrics.create(MetricSchema(code="images"))
     await shop.client.features.create(Feature("pictures", [Draw("images")]))
     bundle = {"ai": Allowance(Decimal(5), every=None), "pictures": Allowance(100, every=None)}
@@ -80,10 +81,31 @@ async def test_a_partial_refund_of_two_features_ties_to_the_cent(shop):
     await shop.client.plans.create(Plan("bundle", bundle, kind="pack", **terms))
     bought = shop.stripe.buy(shop.stripe.customer(), {"price_bundle": 1}, reference="acme")
     await shop.deliver()
+    return bought
+
+
+async def test_a_partial_refund_of_two_features_ties_to_the_cent(shop):
+    bought = await buy_a_bundle(shop)
     assert shop.stripe.refund(bought, 15)["amount"] == 150  # 49.5 and 100.5
     await shop.deliver()
     found = await shop.client.roll_forward(name_of(3))
     assert sum(one.refunded for feature in found.features for one in feature.lines) == Decimal("-1.50")
+
+
+@pytest.mark.parametrize("codes", [["pictures"], ["ai", "pictures"]], ids=len)
+async def test_a_refund_takes_back_what_a_deleted_feature_has_written_off(shop, codes):
+    bought = await buy_a_bundle(shop)
+    for plan in ("bundle", *("free", "pro", "top_up") * ("ai" in codes)):
+        await shop.client.plans.delete(plan)
+    for code in codes:
+        await shop.client.features.delete(code)
+    await shop.move("04-02")
+    shop.stripe.refund(bought, 50)
+    assert await shop.deliver() == []
+    await shop.move("04-03")
+    ai, pictures = (await shop.client.roll_forward(name_of(4))).features
+    assert figures_of(*pictures.lines) == {"refunded": -3.35, "written_off": 3.35}
+    assert figures_of(*ai.lines)["refunded"] == -1.65
 
 
 @pytest.mark.parametrize("is_erased", [False, True])

@@ -92,8 +92,8 @@ async def _find(partition: Partition, stripe_id: str) -> list[PaidGrant]:
         is_erased = partition.judged.erased.offset_of(account) >= 0
         returned_ns = max((one for one, _ in ledger.payments.returns(account).get(offset, ())), default=0)
         grants += [
-            PaidGrant(account, record.feature.code, offset, payment, is_erased, returned_ns)
+            PaidGrant(account, record.feature.code, offset, payment, is_erased, returned_ns, record.deleted)
             for feature_index, record in enumerate(ledger.features)
-            if not record.deleted and ledger.is_priceable(account, feature_index, offset)
+            if ledger.is_priceable(account, feature_index, offset)
         ]
     return grants

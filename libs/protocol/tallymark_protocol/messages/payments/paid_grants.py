@@ -38,6 +38,7 @@ class PaidGrant(Message, frozen=True):
     payment: Payment
     is_erased: bool  # whether the account is
     returned_ns: int = 0  # since when `payment.returned` holds
+    is_deleted: bool = False  # whether the feature is
 
 
 class PaidGrants(Message, frozen=True):
