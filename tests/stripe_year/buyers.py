@@ -28,7 +28,7 @@ _KINDS = ("bought", "used", "expired", "refunded", "lost", "written_off")
 
 
 class Buyers:
-    """Acts at each visit. A third of the accounts may be erased, and the last two pairs joined.
+    """Acts at each visit. A third of the accounts may be erased, and the last two pairs joined and erased.
 
     `followed` waits until the server has followed the delivered webhooks.
     """
@@ -47,6 +47,7 @@ class Buyers:
         self._span, self._followed, self._figures = span, followed, figures
         self._accounts = [f"Buyer{number}" for number in range(count)]
         self._customers = {account: self._stripe.customer() for account in self._accounts}
+        self._payers = dict(zip(self._accounts[:-5:-2], self._accounts[-2::-2], strict=False))  # by member
         self._checkouts: dict[str, list[Object]] = {account: [] for account in self._accounts}
         self._refunds: list[Object] = []  # that may still fail
         self._disputed: set[str | None] = set()  # payments
@@ -111,22 +112,38 @@ class Buyers:
             self._refunds = [one for one in self._refunds if one["payment_intent"] != _intent(checkout)]
             stripe.close_dispute(stripe.dispute(checkout), is_won=rng.random() < 0.3)
         elif action == "leave" and number < len(self._accounts) // 3:
-            await self._client.accounts.erase(account)
-            self._erased.add(account)
-            self._figures["buyers erased"] += 1
-        elif action == "leave" and len(self._accounts) - number in {1, 3}:
-            await self._join_or_separate(account, self._accounts[number - 1])
+            await self._erase(account)
+        elif action == "leave" and (payer := self._payers.get(account)) and payer not in self._erased:
+            await self._change_join(account, payer)
         else:
             late_s = rng.randrange(_LATE_S_MAX) if rng.random() < 0.3 else 0
             feature, time_s = rng.choice(sorted(PACK)), max(now_s - late_s, self._span.start)
             event = Event(account, feature, rng.randint(1, PACK[feature]), time_s * 10**9)
             assert (await self._client.ingest(event)).ok
 
-    async def _join_or_separate(self, account: str, payer: str) -> None:
+    async def _erase(self, account: str) -> None:
+        await self._client.accounts.erase(account)
+        self._erased.add(account)
+        self._figures["buyers erased"] += 1
+
+    async def _change_join(self, account: str, payer: str) -> None:
+        """Join or separate an account, and perhaps erase it or its former payer."""
         await self._client.account_number(payer, registers=True)
         accounts, self._joined = self._client.accounts, self._joined ^ {account}
-        await (accounts.join(account, into=payer) if account in self._joined else accounts.separate(account))
+        if account in self._joined:
+            await accounts.join(account, into=payer)
+        else:
+            await accounts.separate(account, move_credits=self._rng.random() < 0.5)
         self._figures["buyers joined or separated"] += 1
+        if self._rng.random() < 0.3:
+            await self._erase(account if account in self._joined else self._rng.choice([account, payer]))
+            self._figures["buyers erased after a join"] += 1
+
+    @property
+    def behind_erased_payers(self) -> set[str | None]:
+        """The payments whose credits may be with an erased payer, so that a refund is listed."""
+        members = (account for account, payer in self._payers.items() if payer in self._erased)
+        return {_intent(one) for account in members for one in self._checkouts[account]}
 
     # ------------------------------------------------------------ the comparison
 
@@ -154,13 +171,23 @@ class Buyers:
             if opening != former:
                 found.append(f"{month} opens with {opening}, after a closing of {former}")
         self._figures["final roll-forwards"] += len(self._final)
-        paid = Counter[tuple[str, str]]()
-        for time_s, kind, cents in _money(self._stripe.objects, self._outcomes.values()):
-            paid[shown(time_s)[:7], kind] += cents
+        paid, parts = Counter[tuple[str, str]](), dict[tuple[str, str], list[str]]()
+        for payment, time_s, kind, cents in _money(self._stripe.objects, self._outcomes.values()):
+            paid[key := (shown(time_s)[:7], kind)] += cents
+            parts.setdefault(key, []).extend([f"{shown(time_s)} {payment} {cents}"] * bool(cents))
         for key in sorted({*paid, *(key for key in booked if key[1] in {"bought", "refunded", "lost"})}):
             if booked[key] != paid[key]:
-                found.append(f"{key}: Stripe has {paid[key]} cents, and the roll-forwards {booked[key]}")
+                lines = [f"{key}: Stripe has {paid[key]} cents, and the roll-forwards {booked[key]}"]
+                found.append("\n  ".join([*lines, *sorted(parts.get(key, ())), *await self._booked(*key)]))
         return found
+
+    async def _booked(self, month: str, kind: str) -> list[str]:
+        """Return a month's movements of one kind, without later corrections."""
+        report = await self._client.roll_forward(month, by_account=True)
+        lines = (line for feature in report.features for line in feature.lines)
+        return sorted(
+            f"{line.account}: {one}" for line in lines for one in line.movements if one.kind == kind
+        )
 
 
 def _intent(checkout: Object) -> str | None:
@@ -169,8 +196,8 @@ def _intent(checkout: Object) -> str | None:
 
 def _money(
     objects: dict[str, dict[str, Object]], outcomes: Iterable[Object]
-) -> Iterator[tuple[int, str, int]]:
-    """Yield when money for packs came in and went back at Stripe, without its tax, in cents."""
+) -> Iterator[tuple[str, int, str, int]]:
+    """Yield by payment when money for packs came in and went back at Stripe, without its tax, in cents."""
     changes: dict[str, list[tuple[int, str, int]]] = {}  # by payment
     for refund in objects["refund"].values():
         changes.setdefault(refund["payment_intent"], []).append(
@@ -185,13 +212,13 @@ def _money(
                 (event["created"], "lost", about["amount"])
             )
     for checkout in objects["checkout.session"].values():
-        if checkout["mode"] != "payment" or not _intent(checkout):
+        if checkout["mode"] != "payment" or not (payment := _intent(checkout)):
             continue
         (line,) = checkout["line_items"]["data"]
         total, net = line["amount_total"], line["amount_total"] - line["amount_tax"]
-        yield checkout["created"], "bought", net
+        yield payment, checkout["created"], "bought", net
         gone, had = Counter[str](), Counter[str]()
-        for time_s, kind, cents in sorted(changes.get(_intent(checkout), ()), key=lambda one: one[0]):
+        for time_s, kind, cents in sorted(changes.get(payment, ()), key=lambda one: one[0]):
             gone[kind] += cents
             # What the bank takes beyond the rest of the price is a loss, and no money for credits.
             refunded, both = (
@@ -199,5 +226,5 @@ def _money(
                 for one in (gone["refunded"], gone.total())
             )
             has = Counter(refunded=refunded, lost=both - refunded)
-            yield from ((time_s, one, had[one] - has[one]) for one in has)
+            yield from ((payment, time_s, one, had[one] - has[one]) for one in has)
             had = has

@@ -99,7 +99,7 @@ class Run:
         A quarter of the customers are gamers, but at least one of each kind. `by_hand` is as for `run`.
         """
         client, is_safe = self._client, self._is_safe
-        self._watched = min(WATCHED / size, 0.03)
+        self._watched = min(WATCHED / max(size, 1), 0.03)
         on_upgrade, late = ("prorated", "next_invoice") if is_safe else (None, None)
         create_prices(self._stripe)
         self._stripe.webhook_types.append("invoice.paid")  # only for the count
@@ -371,11 +371,14 @@ class Run:
 
     async def _compare(self, answer: dict) -> Outcome:
         status = await self._status()
+        if self.figures["buyers erased after a join"]:  # the ids of the moved grants are gone
+            answer["unanswered"] = [one for one in answer["unanswered"] if "a join moved them" not in one]
         differences = list(revenue.answer_differences(answer, is_safe=self._is_safe))
         disputes = [
             one for one in self._stripe.objects["dispute"].values() if one["status"] == "needs_response"
         ]
         mismatches = {(one["cause"], one["stripe_id"]) for one in status["mismatches"]}
+        mismatches -= {("refund", one) for one in self._buyers.behind_erased_payers}
         if status["error"] or mismatches != {("dispute", one["payment_intent"]) for one in disputes}:
             differences.append(f"with {len(disputes)} open disputes, the follower lists {status}")
         senders, stories = (
@@ -505,7 +508,7 @@ async def run(
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--customers", type=int, default=1_000)
+    parser.add_argument("--customers", type=int, default=1_000, help="0: only those of --by-hand")
     parser.add_argument("--months", type=int, default=14)
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--step", type=int, default=STEP_S, help="the most seconds between two visits")
