@@ -25,6 +25,8 @@ STRIPE_CUSTOMERS = 60  # with less than `SEARCH_MINUTES_MAX`, the year has as ma
 STRIPE_CUSTOMER_SECONDS = 23  # of one processor on a Xeon at 2.0 GHz; they count as time for new seeds
 RECHARGE_DAYS = 60  # of the customers who recharge
 RECHARGE_SECONDS = 120  # of one processor for these days; they count as time for new seeds too
+BUYERS = "--customers=0 --by-hand=3 --months=8 --step=432000"  # who are refunded, joined and erased
+BUYERS_SECONDS = 130  # as for the recharges
 TESTED = [ROOT / name for name in ("tests", "services", "libs", "benchmarks", "examples")]
 SIM, CONTAINERS, POSIX, STRIPE_YEAR = (
     ROOT / "tests" / name for name in ("sim", "containers", "posix", "stripe_year")
@@ -239,10 +241,11 @@ def _part_of(module: Path) -> str:
 
 def _stripe_years(customers: int) -> list[Part]:
     return [
-        Part(f"new seed: {name}", [sys.executable, "-m", module, size, f"--seed={_new_seed()}"])
+        Part(f"new seed: {name}", [sys.executable, "-m", module, *size.split(), f"--seed={_new_seed()}"])
         for name, module, size in (
-            ("a year with Stripe", "tests.stripe_year.run", f"--customers={customers}"),
+            ("a year with Stripe", "tests.stripe_year.run", f"--customers={customers} --by-hand=1"),
             ("recharges with Stripe", "tests.stripe_year.recharges", f"--days={RECHARGE_DAYS}"),
+            ("refunds with Stripe", "tests.stripe_year.run", BUYERS),
         )
     ]
 
@@ -290,7 +293,7 @@ def _search_stage(searches: list[Search], minutes: float, *, has_stripe_year: bo
         return Stage([], 1)
     at_once = min(PROCESSORS, len(searches))
     customers = round(STRIPE_CUSTOMERS * min(max(minutes, SEARCH_MINUTES_MIN) / SEARCH_MINUTES_MAX, 1))
-    stripe_seconds = customers * STRIPE_CUSTOMER_SECONDS + RECHARGE_SECONDS
+    stripe_seconds = customers * STRIPE_CUSTOMER_SECONDS + RECHARGE_SECONDS + BUYERS_SECONDS
     total_seconds = 60 * minutes * at_once - (stripe_seconds if has_stripe_year else 0)
     seconds = max(round(total_seconds / len(searches)), SEARCH_SECONDS_MIN)
     parts = [

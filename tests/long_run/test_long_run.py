@@ -14,6 +14,7 @@ import pytest
 from ..sim.profile import NAMES, ROOT
 from .checkout import commit_of
 from .plans import (
+    BUYERS_SECONDS,
     FIRST_NEW_SEED,
     LONGEST,
     RECHARGE_SECONDS,
@@ -91,14 +92,14 @@ def test_the_release_run_has_containers_the_soak_and_each_test_module():
 )
 def test_every_profile_gets_its_portion_of_the_time_with_new_seeds(minutes, seconds, customers):
     *_, searches = long_plan(None, minutes).stages
-    year, recharges, *others = searches.parts
+    year, recharges, buyers, *others = searches.parts
     assert option(year, "customers") == customers
-    assert min(option(year, "seed"), option(recharges, "seed")) >= FIRST_NEW_SEED
+    assert min(option(one, "seed") for one in (year, recharges, buyers)) >= FIRST_NEW_SEED
     parts = [part for part in searches.parts if "tests.sim.run" in part.command]
     assert {part.name for part in parts} >= {f"new seeds: {name}" for name in NAMES}
     for part in parts:
         total_seconds = option(part, "seconds") * len(others) + customers * STRIPE_CUSTOMER_SECONDS
-        total_seconds += RECHARGE_SECONDS
+        total_seconds += RECHARGE_SECONDS + BUYERS_SECONDS
         assert total_seconds / searches.at_once == pytest.approx(seconds, 0.01)
     seeds = {option(part, "start") for part in parts}
     assert len(seeds) == len(parts)
