@@ -390,7 +390,7 @@ async def test_stripe_refunds_a_part_and_then_the_rest(tmp_path, payer):
         for percent, wanted in ((25, 350), (100, 0)):
             stripe.refund(bought, percent)
             # Nobody can tell where the credits of an erased account went, so the refund is reported.
-            assert [one["cause"] for one in await deliver()] == ["refused"] * ("with the" in payer)
+            assert [one["cause"] for one in await deliver()] == ["refund"] * ("with the" in payer)
             assert await left(client, "branch") == [wanted if "returns" in payer else 0]
             if payer == "stays":
                 assert await left(client, "acme") == [wanted]

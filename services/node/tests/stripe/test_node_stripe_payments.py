@@ -12,7 +12,7 @@ from tallymark_api.stripe.disputes import disputed_credits
 from tallymark_api.stripe.paid_grants import find_grants
 from tallymark_node.stand_in.invoices import charge
 from tallymark_node.stand_in.server import KEY
-from tallymark_protocol.definitions.payments import hashed
+from tallymark_protocol.definitions.payments import Returned, hashed
 
 from .shop_site import CENT, running
 from .stripe_site import at
@@ -289,7 +289,7 @@ async def test_an_erasure_keeps_no_id_of_a_payment_and_its_refund_is_still_noted
     (found,) = await find_grants(shop.client, bought["payment_intent"])
     assert (found.payment.stripe_id, found.payment.returned) == (
         hashed(bought["payment_intent"]),
-        (400, 0, 1_000),
+        Returned(refunded=400, charged=1_000),
     )
 
 
