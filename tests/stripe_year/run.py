@@ -219,7 +219,7 @@ class Run:
         self.figures["visits"] += 1
         now_s = self._stripe.now_s()
         self._stripe.catch_up()
-        changed, uses = await self._deliver_webhooks(), {}
+        changed, uses = await self._deliver_webhooks(now_s), {}
         while self._unsent and self._unsent[0].sent_s <= now_s:
             self.figures["events"] += 1
             uses[f"e{self.figures['events']}"] = heapq.heappop(self._unsent)
@@ -248,7 +248,7 @@ class Run:
             )
         await self._buyers.visit(now_s)
 
-    async def _deliver_webhooks(self) -> set[str]:
+    async def _deliver_webhooks(self, now_s: int) -> set[str]:
         """Tell the count of Stripe's new events, and the server of most.
 
         Return the accounts that they concern.
@@ -258,7 +258,7 @@ class Run:
             customer = event["data"]["object"]["customer"]
             account = self._customers[customer].account
             if event["type"] == "invoice.paid":
-                self._note_paid(customer, event["data"]["object"])
+                self._note_paid(customer, event["data"]["object"], now_s)
                 continue
             changed.add(account)
             if event["type"].startswith("customer.subscription."):
@@ -277,9 +277,9 @@ class Run:
             assert await self._stand_in.deliver(event) == 204
         return changed
 
-    def _note_paid(self, customer: str, invoice: dict) -> None:
+    def _note_paid(self, customer: str, invoice: dict, now_s: int) -> None:
         """Tell the count of a payment. A late one makes overage due, which the next visit has reported."""
-        count, now_s = self._counts[self._customers[customer].account], self._stripe.now_s()
+        count = self._counts[self._customers[customer].account]
         if latest := count.note_paid(invoice, now_s):
             self.figures["periods paid late"] += 1
             heapq.heappush(self._visits, Visit(now_s + MAKE_UP_S, customer, 0))
