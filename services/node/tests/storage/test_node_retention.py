@@ -570,15 +570,18 @@ async def test_a_sender_holds_its_unreported_usage_and_goes_on_after_a_deletion(
         assert [json.loads(body)["data"]["value"] for _, body in endpoint.posts] == list("123456")
 
         await client.ingest(Event("acme", "calls", 7))
-        await client.ingest(Event("globex", "calls", 9, at(2027, 5, 20)))  # too old to report
         await client.advance_clock(to=at(2027, 8, 2))
         await client.close_bills("2027-07")
+        await client.ingest(Event("globex", "calls", 9, at(2027, 5, 20)))  # too old, and on no closed bill
         await client.advance_clock(days=2)
         found = await status(site, 1)
         assert found["retention"].startswith("keeps days from 2027-04")
         assert f"retention is held back: the sender {sender.id} has usage" in found["problems"][-1]
 
         await client.senders.resume(sender.id, start=at(2027, 8))
+        await client.advance_clock(days=2)
+        assert "of 2027-05 is open" in (await status(site, 1))["problems"][-1]
+        await client.adjustments.settle("calls", account="globex", invoice="INV-1")
         await client.advance_clock(days=2)
         assert (await status(site))["retention"].startswith("keeps days from 2027-05")
 
