@@ -113,7 +113,9 @@ async def test_an_erasure_ends_a_commitment_and_adjusts_its_closed_plan_lines(sh
     await client.close_bills("2041-05")
     await client.bill("acme", "2041-06")
     await client.accounts.erase("acme")
-    assert (await client.entitlement(number, "api")).left == 500
+    history = await client.balance_history(number, "api", "2041-06")
+    assert (await client.entitlement(number, "api")).left == 0
+    assert -500 in [one.amount for one in history.entries if one.kind == "expired"]  # the whole grant
     (adjustment,) = (await client.bill(number, "2041-06")).adjustments
     assert (adjustment.included, adjustment.plans[0].features[0].included) == (0, 400)
 
