@@ -417,7 +417,9 @@ def test_an_erasure_removes_names_and_leaves_the_books(server, client, billing_d
         use(client, "maxine", "large", 1, member="maxine")
     server.advance(to=at(4, 20))
     assert client.accounts.erase("maxine", wait=60).is_finished
-    assert [liability(server, month) for month in (MARCH, APRIL)] == [40, 30]
+    assert [liability(server, month) for month in (MARCH, APRIL)] == [40, 0]
+    (feature,) = client.roll_forward(APRIL).features
+    assert [(one.opening, one.used, one.written_off) for one in feature.lines] == [(40, -10, -30)]
     for key in ("account", "member", "model"):
         found = split(client, None, MARCH, key)
         assert (sorted(found.values()), "maxine" in found) == ([7, 10], False)
