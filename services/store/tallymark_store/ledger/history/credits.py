@@ -17,13 +17,13 @@ from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.ledger.history.queued_replay import QueuedReplayer
 from tallymark_store.ledger.notes import AccountSettled
-from tallymark_store.ledger.reads.unmoved_amounts import Amounts, missed_amounts
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.debt import ONE_TIME, WRITE_OFF
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.replay_state import ReplayGrant, WindowCounter
 from tallymark_store.ledger.recount.reserved_usage import ReservedUsage
 from tallymark_store.ledger.recount.shedding import ReplayRange, replay_ranges
+from tallymark_store.ledger.recount.unmoved_amounts import Amounts, missed_amounts
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.marks import UNMARKED
 

@@ -9,8 +9,8 @@ from tallymark_protocol.definitions.features import UNLIMITED
 from tallymark_protocol.messages import MovedGrant
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.ledger.grants.grant_events import key_of
-from tallymark_store.ledger.reads.unmoved_amounts import unmoved_amounts
 from tallymark_store.ledger.recount.account_grants import AccountGrants
+from tallymark_store.ledger.recount.unmoved_amounts import unmoved_amounts
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import read_int128
 

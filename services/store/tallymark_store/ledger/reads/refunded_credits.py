@@ -17,9 +17,9 @@ from tallymark_protocol.definitions.payments import Payment, hashed
 from tallymark_protocol.messages import RefundedCredits
 from tallymark_store.distinct_values import sorted_distinct
 from tallymark_store.fold.erased_accounts import Erased
-from tallymark_store.ledger.reads.unmoved_amounts import Amounts, unmoved_amounts
 from tallymark_store.ledger.recount.account_grants import AccountGrants
 from tallymark_store.ledger.recount.debt import ONE_TIME
+from tallymark_store.ledger.recount.unmoved_amounts import Amounts, unmoved_amounts
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import read_int128
 
