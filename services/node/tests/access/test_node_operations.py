@@ -23,6 +23,7 @@ from tallymark import (
     NotFoundError,
     UnavailableError,
 )
+from tallymark.connections.gateways import Gateways
 from tallymark_api import limits
 from tallymark_ingest.audit import log as audit_log
 from tallymark_ingest.operations import calls, loads
@@ -58,15 +59,25 @@ def code(client, request):
 
 @pytest.fixture
 def held(monkeypatch, patient_requests):
-    """Return an event before which no operation switches a load."""
-    released, switch = threading.Event(), loads.switch
+    """Return an event before which no operation switches a load.
+
+    A caller hears of its operation only once that is held up, so that no timeout comes before.
+    """
+    released, switch, ask = threading.Event(), loads.switch, Gateways.call
 
     async def wait_and_switch(run, call):
         if not released.is_set():
             raise UnavailableError("the leader is away")
         await switch(run, call)
 
+    async def ask_until_held(self, *asked, **options):
+        while isinstance(answer := await ask(self, *asked, **options), OperationStatus):
+            if answer.entry.waits_for or answer.entry.finished_ns:
+                break
+        return answer
+
     monkeypatch.setattr(loads, "switch", wait_and_switch)
+    monkeypatch.setattr(Gateways, "call", ask_until_held)
     monkeypatch.setattr(calls, "_WAIT_S", 0.02)
     monkeypatch.setattr("tallymark_ingest.operations.runner._REPORT_S", 0.02)
     yield released
@@ -224,7 +235,7 @@ def test_a_name_stands_for_one_operation(client, code):
     def submit(metric):
         return client._wait(
             client._async._call(
-                OperationSubmit("own-" + "0" * 16, BackfillRequest(metric), 1_000), OperationStatus, 5
+                OperationSubmit("own-" + "0" * 16, BackfillRequest(metric), 4_000), OperationStatus, 5
             )
         )
 
@@ -310,10 +321,10 @@ def test_no_key_reads_changes_or_forges_entries(server, client, code):
         with pytest.raises(InvalidRequestError, match="can't be erased"):
             caller.accounts.erase(NO_ACCOUNT)
         with pytest.raises(InvalidRequestError, match="names no metric"):
-            call(OperationSubmit(entry.name, messages.SettleRequest({}, number, settlement), 1_000))
+            call(OperationSubmit(entry.name, messages.SettleRequest({}, number, settlement), 4_000))
         with pytest.raises(NotFoundError, match="has no adjustment"):
             call(
-                OperationSubmit(entry.name, messages.SettleRequest({code: ["x"]}, number, settlement), 1_000)
+                OperationSubmit(entry.name, messages.SettleRequest({code: ["x"]}, number, settlement), 4_000)
             )
     assert [one.kind for one in client.operations.list(account=code)] == ["settle", "void"]
 
