@@ -341,8 +341,9 @@ async def test_a_child_goes_on_with_a_call_of_its_parent(client, gateway):
     before = client._sender
     Forks.add()
     client._after_fork()  # as in the child; the parent's part is over here
-    with pytest.raises(UnavailableError):
-        await caught.value.retry(timeout=0.02)
+    while gateway.script:  # a try may end before the child has connected
+        with pytest.raises(UnavailableError):
+            await caught.value.retry(timeout=0.02)
     assert not client._sender._active
     assert (await caught.value.retry()).n_stored == 2
     assert gateway.cluster.counted() == [1, 2]

@@ -415,9 +415,11 @@ async def test_a_query_of_all_accounts_waits_for_files_that_still_have_erased_va
         await fill(node, client, 2)
         with monkeypatch.context() as patch:
             patch.setattr(redaction, "needs_redaction", lambda *_: False)
-            await client.accounts.erase(NAME, wait=60)
+            async with asyncio.timeout(60):
+                while (await client.accounts.erase(NAME, wait=0.1)).left != ("store node-1: its archive",):
+                    pass
             with pytest.raises(UnavailableError, match="is being erased"):
-                await client.breakdown(None, "calls", RAGGED, group_by="user", timeout=0.5)
+                await client.breakdown(None, "calls", RAGGED, group_by="user", timeout=3)
 
 
 async def test_the_refusal_of_a_grouped_distinct_count_advises_a_query_that_works(tmp_path: Path) -> None:

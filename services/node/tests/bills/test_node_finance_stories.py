@@ -48,12 +48,13 @@ class Books(Shop):
     """A shop whose figures are checked against its accounts' lines, and against the month before."""
 
     async def figures(self, month):
-        found, sums = await super().figures(month), Counter()
-        for line in await self.lines(month, by_account=True):
-            sums.update({name: getattr(line, name) for name in ROLLED_AMOUNTS})
-        before = await super().figures(month - 1)
-        if await super().figures(month) != found:  # a moved grant was revised between the reads
-            return await self.figures(month)
+        for _ in range(10):
+            found, sums = await super().figures(month), Counter()
+            for line in await self.lines(month, by_account=True):
+                sums.update({name: getattr(line, name) for name in ROLLED_AMOUNTS})
+            before = await super().figures(month - 1)
+            if await super().figures(month) == found:  # else a moved grant was revised between the reads
+                break
         assert {name: float(amount) for name, amount in sums.items() if amount} == found
         assert before.get("closing") == found.get("opening")
         return found
