@@ -54,6 +54,7 @@ class Buyers:
         self._outcomes: dict[str, Object] = {}  # events by id; Stripe forgets them after 30 days
         self._erased: set[str] = set()
         self._joined: set[str] = set()
+        self._ever_joined: set[str] = set()
         self._final: dict[str, RollForward] = {}  # by month, as it was first seen
         self._due = sorted(  # a heap
             (rng.randrange(span.start, span.stop), account)
@@ -132,6 +133,7 @@ class Buyers:
         accounts, self._joined = self._client.accounts, self._joined ^ {account}
         if account in self._joined:
             await accounts.join(account, into=payer)
+            self._ever_joined.add(account)
         else:
             await accounts.separate(account, move_credits=self._rng.random() < 0.5)
         self._figures["buyers joined or separated"] += 1
@@ -144,6 +146,16 @@ class Buyers:
         """The payments whose credits may be with an erased payer, so that a refund is listed."""
         members = (account for account, payer in self._payers.items() if payer in self._erased)
         return {_intent(one) for account in members for one in self._checkouts[account]}
+
+    def unreadable_disputes(self) -> Iterator[str]:
+        """Yield what `check revenue` may say of each lost dispute after a join and an erasure."""
+        disputes = self._stripe.objects["dispute"].values()
+        lost = {one["payment_intent"] for one in disputes if one["status"] == "lost"}
+        for account in self._ever_joined:
+            if {account, self._payers[account]} & self._erased:
+                for _ in lost.intersection(map(_intent, self._checkouts[account])):
+                    for feature in PACK:
+                        yield f"disputed credits of {feature}: a join moved them, and an account was erased"
 
     # ------------------------------------------------------------ the comparison
 

@@ -371,8 +371,9 @@ class Run:
 
     async def _compare(self, answer: dict) -> Outcome:
         status = await self._status()
-        if self.figures["buyers erased after a join"]:  # the ids of the moved grants are gone
-            answer["unanswered"] = [one for one in answer["unanswered"] if "a join moved them" not in one]
+        for line in self._buyers.unreadable_disputes():
+            if line in answer["unanswered"]:
+                answer["unanswered"].remove(line)
         differences = list(revenue.answer_differences(answer, is_safe=self._is_safe))
         disputes = [
             one for one in self._stripe.objects["dispute"].values() if one["status"] == "needs_response"
