@@ -47,7 +47,7 @@ def test_only_these_calls_go_by_no_right():
     of_stores = {kind.__name__ for kind in CALLS if kind.__name__.startswith("Store")}
     merged = {"QueryRealtimeEach", "EntitlementEach", "ModelCallReserveEach"}
     others = {"AlertsPreview", "CoordinatorCall", "QueryJoins"}
-    others |= {"PaidGrantsFind", "ErasedGrantReturn", "MovedGrantsRead"}
+    others |= {"PaidGrantsFind", "GrantReturnNote", "MovedGrantsRead"}
     of_senders = {"FinalLinesGet", "AdjustmentsRestate"}
     assert named(Callers.NODES) == of_stores | merged | of_senders | others
     assert named(Callers.AUTHENTICATED) == {"ClockWatch", "GetTopology"}

@@ -31,7 +31,7 @@ from tallymark_api.stripe.records import PAYMENTS, PROGRESS, Following, Mismatch
 from tallymark_api.stripe.returns import Bought, Change, Money
 from tallymark_protocol.definitions.features import change_event
 from tallymark_protocol.definitions.payments import Payment, Returned, is_stripe_id
-from tallymark_protocol.messages import ErasedGrantReturn, PaidGrant, PaidGrants
+from tallymark_protocol.messages import GrantReturnNote, PaidGrant, PaidGrants
 from tallymark_protocol.model import Event
 from tallymark_protocol.periods.instants import SECOND_NS, rfc3339
 from tallymark_protocol.values.money import divided
@@ -144,9 +144,9 @@ class Payments:
         erased = [one for one in live if one.is_erased]
         known = [*grants, *map(_without_events, erased if live else found)]
         is_one_line = returns.is_one_line(known, checkouts, money.charged)
-        followed = {(one.account_id, one.offset) for one in grants}
-        others = [_without_events(one) for one in found if (one.account_id, one.offset) not in followed]
-        money_for = partial(returns.money_for, grants=[*grants, *others], money=money)
+        unchanged = {(one.account_id, one.offset): _without_events(one) for one in found}
+        latest = unchanged | {(one.account_id, one.offset): one for one in grants}
+        money_for = partial(returns.money_for, grants=[*latest.values()], money=money)
         opened, lost = returns.amounts_of(disputes or ())
         is_done = None not in read
         if is_one_line or not 0 < money.refunded + lost < money.charged:
@@ -155,10 +155,10 @@ class Payments:
                     grants[index] = await self._follow(name, grant, money_for(grant))
                 except InvalidRequestError, NotFoundError:  # say, an erased account has the credits
                     is_done = False
-                    followed.remove((grant.account_id, grant.offset))
-            for one in found:
-                if (one.account_id, one.offset) not in followed:
-                    await self._note_money(unchanged := _without_events(one), money_for(unchanged))
+                else:
+                    del unchanged[grant.account_id, grant.offset]
+            for grant in unchanged.values():
+                await self._note_money(grant, money_for(grant))
             if money.refunded and (
                 not is_done or await are_untraceable(self._client, self._coordinator, erased)
             ):
@@ -268,7 +268,7 @@ class Payments:
         """Note what went back for a grant that can't be changed. The roll-forward shows it."""
         for change in returns.changes_of(grant, money, 0):
             self._check_owner()
-            asked = ErasedGrantReturn(grant.account_id, grant.offset, change.returned, change.since_ns)
+            asked = GrantReturnNote(grant.account_id, grant.offset, change.returned, change.since_ns)
             await internal.call(self._client, asked, PaidGrants, None)
 
 

@@ -8,7 +8,7 @@ from tallymark_ingest.audit.passed_changes import PassedChanges
 from tallymark_ingest.leaders import Leaders
 from tallymark_protocol.definitions.recharges import check_rule
 from tallymark_protocol.messages import (
-    ErasedGrantReturn,
+    GrantReturnNote,
     MovedGrants,
     MovedGrantsRead,
     PaidGrants,
@@ -55,7 +55,7 @@ class RechargeCalls:
         return await self._leaders.ask(self._leaders.partition_of_page(call.partition, 0), call, PaidGrants)
 
     @handles
-    async def _note_return(self, call: ErasedGrantReturn) -> PaidGrants:
+    async def _note_return(self, call: GrantReturnNote) -> PaidGrants:
         return await self._leaders.ask(self._leaders.partition_of(call.account_id), call, PaidGrants)
 
     @handles

@@ -11,7 +11,7 @@ from typing import Final
 from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.payments import Payment
 from tallymark_protocol.messages import (
-    ErasedGrantReturn,
+    GrantReturnNote,
     MovedGrants,
     MovedGrantsRead,
     PaidGrant,
@@ -46,7 +46,7 @@ class PaymentCalls:
         return PaidGrants(found)
 
     @handles
-    async def note_return(self, call: ErasedGrantReturn) -> PaidGrants:
+    async def note_return(self, call: GrantReturnNote) -> PaidGrants:
         """Log what went back of the payment for a grant that can't change, and wait for the commit."""
         partition, generation = self._serving(partition_of(call.account_id, self._partition_count))
         change = SetReturned(call.account_id, call.offset, call.returned, call.since_ns)

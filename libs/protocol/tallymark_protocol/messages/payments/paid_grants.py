@@ -17,7 +17,7 @@ class PaidGrantsFind(NodeCall, frozen=True, tag="paid_grants_find"):
     stripe_id: str
 
 
-class ErasedGrantReturn(NodeCall, frozen=True, tag="erased_grant_return"):
+class GrantReturnNote(NodeCall, frozen=True, tag="grant_return_note"):
     """Note what went back of the payment for a grant that no event can change, such as an erased account's.
 
     The answer is a PaidGrants without grants.
