@@ -105,6 +105,13 @@ def replace(client, code, **options):
     return client.corrections.apply(preview, "wrong unit", with_load="right", reason="ticket 7", **options)
 
 
+def run_named(client, name, request):
+    """Submit an operation under a name, and wait for its end."""
+    asked = OperationSubmit(name, request, 1_000)
+    while not (entry := client._wait(client._async._call(asked, OperationStatus, 5)).entry).finished_ns:
+        asked = msgspec.structs.replace(asked, name=entry.name)
+
+
 def bearer(key):
     return {"Authorization": f"Bearer {key.secret}"}
 
@@ -232,18 +239,12 @@ def test_a_correction_over_http_is_that_of_its_preview(client, code, api):
 
 
 def test_a_name_stands_for_one_operation(client, code):
-    def submit(metric):
-        return client._wait(
-            client._async._call(
-                OperationSubmit("own-" + "0" * 16, BackfillRequest(metric), 4_000), OperationStatus, 5
-            )
-        )
-
+    name = "own-" + "0" * 16
     for _ in range(2):
         with pytest.raises(InvalidRequestError, match="is not a derived metric"):
-            submit(code)
+            run_named(client, name, BackfillRequest(code))
     with pytest.raises(AlreadyExistsError, match="another operation has the name"):
-        submit("another")
+        run_named(client, name, BackfillRequest("another"))
     assert [one.state for one in client.operations.list() if one.name.startswith("own-")] == ["failed"]
 
 
@@ -321,11 +322,9 @@ def test_no_key_reads_changes_or_forges_entries(server, client, code):
         with pytest.raises(InvalidRequestError, match="can't be erased"):
             caller.accounts.erase(NO_ACCOUNT)
         with pytest.raises(InvalidRequestError, match="names no metric"):
-            call(OperationSubmit(entry.name, messages.SettleRequest({}, number, settlement), 4_000))
+            run_named(caller, entry.name, messages.SettleRequest({}, number, settlement))
         with pytest.raises(NotFoundError, match="has no adjustment"):
-            call(
-                OperationSubmit(entry.name, messages.SettleRequest({code: ["x"]}, number, settlement), 4_000)
-            )
+            run_named(caller, entry.name, messages.SettleRequest({code: ["x"]}, number, settlement))
     assert [one.kind for one in client.operations.list(account=code)] == ["settle", "void"]
 
 
