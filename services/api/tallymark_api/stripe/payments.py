@@ -46,8 +46,9 @@ _UNASSIGNED: Final = (
     "it was for credits, lower their grant with change_grant"
 )
 _UNCHANGED: Final = (
-    "the payment was refunded, and its credits can't be taken back, because the grant's events are gone or "
-    "an account was erased: lower the grant that has the credits now"
+    "the payment was refunded, or its refund has failed, and its grant can't be changed, because the grant's "
+    "events are gone or an account was erased: check that the account with these credits has what is paid "
+    "for, and otherwise lower or raise its grant"
 )
 _LATE: Final = (
     "money of the payment went back, or came back, on {}, and its grant changes only now, because that month "
@@ -157,12 +158,13 @@ class Payments:
                     is_done = False
                 else:
                     del unchanged[grant.account_id, grant.offset]
-            for grant in unchanged.values():
-                await self._note_money(grant, money_for(grant))
-            if money.refunded and (
+            was_refunded = any(one.payment.returned and one.payment.returned.refunded for one in found)
+            if (money.refunded or was_refunded) and (
                 not is_done or await are_untraceable(self._client, self._coordinator, erased)
             ):
                 await self._notices.add(Mismatch("refund", _UNCHANGED, name, found[0].account_id))
+            for grant in unchanged.values():
+                await self._note_money(grant, money_for(grant))
         else:
             is_done = False
             await self._notices.add(Mismatch("refund", _UNASSIGNED, name, found[0].account_id))

@@ -8,12 +8,14 @@ import csv
 import io
 import json
 from decimal import Decimal
+from unittest.mock import AsyncMock
 
 import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
 
 from tallymark import Allowance, Draw, Feature, MetricSchema, Plan
+from tallymark_api.stripe import payments
 from tallymark_node.main import cli
 
 from ..bills.test_node_roll_forward import figures_of
@@ -55,6 +57,18 @@ async def test_a_refund_of_used_credits_is_stripes_refund_and_leaves_no_revenue(
     shop.stripe.refund(shop.bought)
     await shop.deliver()
     assert await figures(shop, 3) == {"bought": 50, "refunded": -50}
+
+
+async def test_a_refund_that_fails_after_its_grants_events_are_gone_is_owed_again_and_listed(
+    shop, monkeypatch
+):
+    refund = shop.stripe.refund(shop.bought, 20)
+    assert await shop.deliver() == []
+    await shop.move("04-02")
+    monkeypatch.setattr(payments, "read_grant", AsyncMock(return_value=None))
+    shop.stripe.fail_refund(refund)
+    assert await shop.deliver() == ["refund"]
+    assert await figures(shop, 4) == {"opening": 40, "refunded": 10, "closing": 50}
 
 
 async def test_a_refund_that_fails_and_a_lost_dispute_are_in_their_own_months(shop):
