@@ -131,7 +131,7 @@ async def test_recharges_and_prices(address):
     output = await run(
         "node", "test/recharges.test.js", cwd=PACKAGE, TALLYMARK_URL=address, TALLYMARK_KEY=ADMIN
     )
-    assert re.search(r"\bpass 2\b", output), output
+    assert re.search(r"\bpass 3\b", output), output
 
 
 async def test_a_wrong_setup_is_told_what_to_do(node, address, tmp_path):
