@@ -10,7 +10,7 @@ from tallymark_protocol.messages import MovedGrant
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_store.ledger.grants.grant_events import key_of
 from tallymark_store.ledger.recount.account_grants import AccountGrants
-from tallymark_store.ledger.recount.unmoved_amounts import unmoved_amounts
+from tallymark_store.ledger.recount.unmoved_amounts import missed_amounts, unmoved_amounts
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.tables import read_int128
 
@@ -37,9 +37,11 @@ def moved_grants(
         if (offset := grant.offset) not in had or grant.starts_ns < ledger.terms_ns:
             continue
         since_ns, amount = unmoved_amounts(ledger, *chain, grant)[-1]
+        # A refund that fails may restore the amount at the move, after a gateway has forwarded the refund.
+        has_changed = offset in changed or bool(missed_amounts(ledger, *chain, grant))
         if UNLIMITED not in {first[offset], had[offset], amount}:
             used = min(read_int128(rows["used"][row_of[offset]]), limits.VALUE_MAX)
-            change = (since_ns, amount) if offset in changed or amount != had[offset] else None
+            change = (since_ns, amount) if has_changed or amount != had[offset] else None
             name = ids_by_row.get(row_of[offset], "")
             found.append(MovedGrant(offset, name, first[offset], had[offset], used, change))
     return found
