@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from tallymark import internal
 from tallymark_ingest.operations.account_grants import GrantChange, Grants, revisions_of
-from tallymark_ingest.operations.forwarded_changes import note_move, store_copy
+from tallymark_ingest.operations.forwarded_changes import follows_money, note_move, store_copy, within_chosen
 from tallymark_protocol.definitions.debt_moves import BACK_SUFFIX, DEBT_OFFSET
 from tallymark_protocol.definitions.features import FORWARD_PREFIX, UNLIMITED, Terms, revision_event
 from tallymark_protocol.messages import MovedGrant, MovedGrants, MovedGrantsRead
@@ -108,13 +108,16 @@ async def revise(target: Grants, name: str, rest: Rest) -> bool:
     last = copies[-1] if copies else None
     revised = revisions_of(changes, last.offset) if last else []
     current = (last.terms.amount or 0) + sum(revised) if last else rest.first
+    arrived = last if last and since_ns <= last.stored_ns else None  # the copy of that change
+    if arrived is None or follows_money(arrived):
+        amount = within_chosen(amount, changes, arrived)
     if current in {amount, UNLIMITED}:
         return not difference
-    if last is not None and since_ns <= last.stored_ns:  # that change has arrived, and only usage differs
-        event_id = f"{last.id}/revised/{len(revised)}"
+    if arrived is not None:  # only usage differs
+        event_id = f"{arrived.id}/revised/{len(revised)}"
         await target.store(
             revision_event(
-                target.account, target.feature, name, amount - current, id=event_id, revises=last.offset
+                target.account, target.feature, name, amount - current, id=event_id, revises=arrived.offset
             )
         )
     else:

@@ -6,6 +6,8 @@ that is made of the change's offset. If the receiving grant has moved too, its c
 
 A copy has the new amount less what the moved grant has covered. Acme uses 300 of 1,000, and a join moves 700.
 The new amount 500 is forwarded as 200. If a correction then voids the 300, the copy is revised to 500.
+
+A refund never raises what a caller has set on the receiving grant: if that is 100, the copy has 100.
 """
 
 from __future__ import annotations
@@ -105,6 +107,8 @@ async def forward(
             continue
         amount = amount_beyond(used, change, changes)
         copy = by_id.get(copy_id := f"{FORWARD_PREFIX}{name}/{change.offset}")
+        if amount is not None and follows_money(change):
+            amount = within_chosen(amount, copies, copy)
         if copy is None:
             is_current &= await store_copy(target, name, change, amount, copy_id)
         elif is_current and amount is not None and copy.terms.amount is not None:
@@ -125,6 +129,25 @@ def amount_beyond(used: int, change: GrantChange, changes: list[GrantChange]) ->
     if amount is None or amount == UNLIMITED:
         return amount
     return max(amount + sum(revisions_of(changes, change.offset)) - used, 0)
+
+
+def follows_money(change: GrantChange) -> bool:
+    """Return whether a change comes from a refund or a dispute. Its copies keep only the date."""
+    terms = change.terms
+    return terms.starts_ns is not None or (terms.payment is not None and terms.payment.returned is not None)
+
+
+def within_chosen(amount: int, changes: list[GrantChange], copy: GrantChange | None) -> int:
+    """Return a refund's amount for a receiving grant, or a smaller one that a caller has set on that grant.
+
+    `changes` belong to that grant. `copy` is the refund's copy, if that is stored.
+    """
+    for change in reversed(changes):
+        chosen, is_later = change.terms.amount, copy is not None and change.offset >= copy.offset
+        if chosen is not None and not (is_later or is_closing(change) or follows_money(change)):
+            is_own = not change.id.startswith(FORWARD_PREFIX) and chosen != UNLIMITED
+            return min(amount, chosen) if is_own else amount
+    return amount
 
 
 async def store_copy(

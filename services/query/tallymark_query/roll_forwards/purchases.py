@@ -75,7 +75,8 @@ def totals_before(purchase: Purchase, month: int, unit: Unit) -> dict[Key, int]:
         since_ns, chosen = first.chosen
         # An erased account's grant can't follow the change, such as a refund that has failed.
         is_followed = any(one.changed_ns >= since_ns for one in states[1:])
-        amount = min(amount, chosen) if is_followed else chosen
+        is_lowered_there = amount < first.least  # by hand, in an account that has received the credits
+        amount = min(amount, chosen) if is_followed or is_lowered_there else chosen
     amount = max(amount, 0)
     credit_count, price, currency = _price_of(bought, max(first.most, amount), unit)
     returned = first.returned or Returned()

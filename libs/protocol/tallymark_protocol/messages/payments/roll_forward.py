@@ -127,6 +127,7 @@ class CreditState(NamedTuple):
     returned: Returned | None
     lowered_ns: int  # when the amount last fell, or money last went back
     changed_ns: int  # since when it has had `amount`; 0 if always
+    least: int = 0  # the lowest of `amount` and of all that was `chosen` so far
 
 
 class Credit(Message, frozen=True, gc=False):

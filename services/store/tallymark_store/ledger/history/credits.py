@@ -223,6 +223,7 @@ class _CreditReplayer(QueuedReplayer):
             returns[-1][1] if returns else None,
             min(returns[-1][0], time_ns - 1) if returns else max(changed, default=0),
             steps[-1][0],
+            min({most, amount, *(one for _, one in chosen)} - {UNLIMITED}, default=0),
         )
 
     def _fate(
