@@ -16,7 +16,7 @@ from tallymark_api.stripe.directory import Directory
 from tallymark_api.stripe.feed import Feed
 from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import Checkout, LineItem
-from tallymark_api.stripe.paid_grants import balances_of, event_with_id, store_change
+from tallymark_api.stripe.paid_grants import balances_of, event_with_id, store_change, was_deleted
 from tallymark_api.stripe.payers import Links
 from tallymark_api.stripe.records import (
     DAY_S,
@@ -118,6 +118,7 @@ class Packs:
         paid_s = (purchase.paid_s if purchase else 0) or self._feed.paid_s(
             checkout.id, checkout.payment_intent
         )
+        is_repeat = purchase is not None
         credits_, mismatches = self._credits_of(checkout.packs, paid_s)
         is_recent = self._now_s() - checkout.created < limits.STRIPE_CHECKOUT_DAYS * DAY_S
         if purchase is None and not is_recent:
@@ -134,8 +135,11 @@ class Packs:
             return []
         places = [(one.price, one.feature) for one in purchase.credits]
         payments = self._payments_of(checkout, places, paid_s)
-        paired = zip(purchase.credits, payments, strict=True)
-        granted = [await self._grant(checkout, purchase.account_id, *one) for one in paired]
+        account, granted = purchase.account_id, []
+        for credit, payment in zip(purchase.credits, payments, strict=True):
+            name = grant_id(checkout.id, credit.price)
+            if not (is_repeat and await was_deleted(self._client, account, credit.feature, name)):
+                granted.append(await self._grant(checkout, account, credit, payment))
         if not all(granted):
             # Stores refuse the change during an upgrade. `Owner._catch_up_payments` makes it afterwards.
             with suppress(InvalidRequestError):

@@ -40,7 +40,10 @@ from tallymark_runtime.coordinator import Coordinator
 
 
 async def find_grants(client: AsyncClient, stripe_id: str) -> list[PaidGrant]:
-    """Return the grants of all accounts that have a PaymentIntent's id. Raises TallymarkError."""
+    """Return the grants of all accounts that have an id, as their own or in their payment.
+
+    Raises TallymarkError.
+    """
     found = []
     for partition in await internal.partitions(client, None, None):
         try:
@@ -52,6 +55,17 @@ async def find_grants(client: AsyncClient, stripe_id: str) -> list[PaidGrant]:
                 raise
             raise UnavailableError("a node doesn't know payments yet: finish the upgrade") from None
     return found
+
+
+async def was_deleted(client: AsyncClient, account: int, feature: str, name: str) -> bool:
+    """Return whether an account had the grant `name` in a feature that was deleted. Raises TallymarkError.
+
+    A new feature with the same code doesn't know that id, and would accept the grant again.
+    """
+    if await event_with_id(client, account, feature, name):
+        return False
+    found = await find_grants(client, name)
+    return any(one.is_deleted and (one.account_id, one.feature) == (account, feature) for one in found)
 
 
 async def read_grant(client: AsyncClient, found: PaidGrant) -> Bought | None:

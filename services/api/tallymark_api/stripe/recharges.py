@@ -6,12 +6,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from tallymark import AsyncClient, InvalidRequestError, internal
+from tallymark import AsyncClient, InvalidRequestError, NotFoundError, internal
 from tallymark_api.stripe.directory import Directory
 from tallymark_api.stripe.feed import Feed
 from tallymark_api.stripe.notices import Notices
 from tallymark_api.stripe.objects import PaymentIntent
-from tallymark_api.stripe.paid_grants import balances_of
+from tallymark_api.stripe.paid_grants import balances_of, was_deleted
 from tallymark_api.stripe.records import Mismatch, MismatchError, late_start
 from tallymark_protocol.definitions.payments import Payment, hashed
 from tallymark_protocol.definitions.recharges import recharge_in
@@ -64,6 +64,13 @@ class Recharges:
             await self._client.recharges.failed(intent.recharge)
         return []
 
+    async def _is_open(self, name: str, account: int, feature: str) -> bool:
+        """Return whether a recharge is open. Its payment then needs no search among all grants."""
+        with suppress(NotFoundError):  # the feature was deleted
+            states = await self._client.recharges.list(account, feature)
+            return any(one.open and one.open.id == name for one in states)
+        return False
+
     async def _grant(self, intent: PaymentIntent) -> None:
         (feature, recharge), currency = recharge_in(intent.recharge), intent.currency.upper()
         account, names = recharge.account_id, {intent.id, hashed(intent.id)}
@@ -71,6 +78,9 @@ class Recharges:
         if any(one.stripe_id in names and one.recharge_ns for one in payments):
             return
         self._directory.unerased(account)
+        is_open = await self._is_open(intent.recharge, account, feature)
+        if not is_open and await was_deleted(self._client, account, feature, intent.id):
+            return
         # What a payment has beyond the price is tax, which never doubles it.
         is_wrong = (
             currency != recharge.currency or not recharge.price <= intent.charge.amount < 2 * recharge.price

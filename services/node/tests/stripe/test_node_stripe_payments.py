@@ -16,6 +16,7 @@ from tallymark_protocol.definitions.payments import Returned, hashed
 
 from .shop_site import CENT, running
 from .stripe_site import at
+from .test_node_stripe_refund_stories import create_the_feature_again, money_in_march
 
 pytestmark = pytest.mark.long
 
@@ -333,3 +334,14 @@ async def test_an_earlier_pack_gets_its_price_after_the_upgrade(shop):
     await upgrade(shop)
     assert (await shop.listed(), await payments(shop)) == ([], [(9, "USD", bought["payment_intent"])])
     assert await left(shop) == 1_500
+
+
+async def test_a_recharge_is_not_granted_again_to_a_new_feature_with_the_same_code(shop):
+    intent = await pay(shop, await due(shop))
+    await shop.deliver()
+    await create_the_feature_again(shop)
+    await shop.agree()
+    await shop.restart()
+    assert await shop.compare() == []
+    assert await money_in_march(shop) == [intent["amount"] / 100, 0, 0]
+    assert await shop.client.grants("acme", "ai") == []
