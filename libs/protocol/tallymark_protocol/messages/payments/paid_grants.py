@@ -8,7 +8,7 @@ from tallymark_protocol.messages.calls import NodeCall
 
 
 class PaidGrantsFind(NodeCall, frozen=True, tag="paid_grants_find"):
-    """Ask for a partition's one-time grants that have a PaymentIntent's id, in their payment or as their id.
+    """Ask for a partition's one-time grants that have an id, as their own or in their payment.
 
     The answer is a PaidGrants.
     """
