@@ -1,8 +1,9 @@
 """A change goes on from the bookmarks of a long history: with the same results, and with no more work."""
 
-import cProfile
-import pstats
+import gc
 import random
+import sys
+from collections import Counter
 
 import pytest
 from msgspec.structs import replace
@@ -185,11 +186,21 @@ def test_prorated_amounts_follow_a_backdated_change_of_something_else(change, mo
 
 
 def function_calls(shop, call):
-    """Return the number of function calls that a call and the following reads make."""
-    with cProfile.Profile() as profile:
+    """Return the number of function calls that a call and the following reads make.
+
+    Earlier tests mustn't add to it. cProfile would count their threads, and the garbage collector would run
+    their finalizers.
+    """
+    events = Counter()
+    gc.disable()
+    sys.setprofile(lambda _, event, __: events.update([event]))
+    try:
         shop.call(call)
         shop.results(shop.now_ns)
-    return pstats.Stats(profile).total_calls
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return events["call"] + events["c_call"]
 
 
 @pytest.mark.ci
