@@ -15,14 +15,19 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import contextlib
 import http.client
 import os
 import re
 import shlex
 import subprocess
 import sys
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
+
+from tallymark import Client
 
 LANGUAGES = ("python", "js", "sh")
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -59,6 +64,24 @@ def languages_of(page: str) -> list[str]:
 def promised_output(source: str) -> list[str]:
     """Return the lines that a snippet's comments say it prints."""
     return _PRINTED.findall(source)
+
+
+@contextlib.asynccontextmanager
+async def closing_clients() -> AsyncIterator[None]:
+    """Close the blocking clients that snippets create. Their threads would run beside all later tests."""
+    clients: list[Client] = []
+    create = Client.__init__
+
+    def create_and_note(client: Client, *arguments: Any, **options: Any) -> None:
+        create(client, *arguments, **options)
+        clients.append(client)
+
+    try:
+        with mock.patch.object(Client, "__init__", create_and_note):
+            yield
+    finally:
+        for client in clients:
+            await asyncio.to_thread(client.close)
 
 
 async def run_python(source: str, address: str, names: dict[str, Any] | None = None) -> None:
@@ -157,6 +180,7 @@ async def run_javascript(source: str, address: str, folder: Path, package: Path)
     assert (process.returncode, output.splitlines()) == (0, promised_output(source)), output
 
 
+@closing_clients()
 async def run_page(
     page: str, language: str, node: Any, folder: Path, package: Path, command: Any = run_command
 ) -> None:
@@ -197,8 +221,5 @@ async def run_page(
                     if line != "$ tallymark dev" and " run --role " not in line:  # those start servers
                         await command(line.removeprefix("$ "), node.address, folder)
     finally:
-        for client in map(names.get, ("client", "meter")):
-            if type(client).__name__ == "Client":
-                await asyncio.to_thread(client.close)
         if type(provider := names.get("openai")).__name__ == "OpenAI":
             provider.close()

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from snippets import blocks_of, run_command, run_python
+from snippets import blocks_of, closing_clients, run_command, run_python
 
 from tallymark_node.config import load
 
@@ -139,7 +139,8 @@ async def test_roles_run_alone_without_etcd(tmp_path: Path) -> None:
         await run_python(QUICKSTART, address)
         for line in blocks("docs/guides/alerts.md", "console")[0].splitlines():
             await run_command(line.removeprefix("$ "), address, tmp_path)
-        await run_python(blocks("docs/guides/alerts.md", "python")[0], address)
+        async with closing_clients():
+            await run_python(blocks("docs/guides/alerts.md", "python")[0], address)
     finally:
         for process in reversed(processes):
             process.terminate()
