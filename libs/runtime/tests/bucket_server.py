@@ -30,6 +30,7 @@ class BucketServer(ThreadingHTTPServer):
 
     Attributes:
         objects: by key.
+        cold: the keys of the objects in cold storage.
         uploads: parts of uploads that are neither complete nor aborted.
         requests: all requests, without their bodies.
         rights: the beginning of all names that the caller may use.
@@ -43,6 +44,7 @@ class BucketServer(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.objects: dict[str, bytes] = {}
+        self.cold: set[str] = set()
         self.uploads: dict[str, dict[str, bytes]] = {}
         self.requests: list[Request] = []
         self.rights = "of/us/"
@@ -96,7 +98,8 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(status, f"<Error><Code>{self.server.code}</Code></Error>".encode())
             return
         with self.server.lock:
-            answer = _azure(self.server, request) if is_azure else None
+            answer = _cold(self.server, request, is_azure=is_azure)
+            answer = answer or (_azure(self.server, request) if is_azure else None)
             self._send(*(answer or _common(self.server, request)))
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = answer  # noqa: N815
@@ -127,6 +130,20 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 _Answer = tuple[int, bytes] | tuple[int, bytes, dict[str, str]]
+
+
+def _cold(server: BucketServer, request: Request, *, is_azure: bool) -> _Answer | None:
+    """Refuse to read an object in cold storage. Azure also refuses to write to its name."""
+    server.cold &= server.objects.keys()
+    if request.key not in server.cold or request.method in ("HEAD", "DELETE"):
+        return None
+    if is_azure:
+        return 409, b"<Error><Code>BlobArchived</Code></Error>"
+    if request.method == "GET":
+        return 403, b"<Error><Code>InvalidObjectState</Code></Error>"
+    if "if-none-match" not in request.headers:
+        server.cold.remove(request.key)
+    return None
 
 
 def _common(server: BucketServer, request: Request) -> _Answer:

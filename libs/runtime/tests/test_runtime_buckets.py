@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.object_stores import bucket_urls, buckets
 from tallymark_runtime.object_stores.buckets import MARKER, PARTS_MAX
-from tallymark_runtime.object_stores.targets import without_secrets, write_object
+from tallymark_runtime.object_stores.targets import ColdStorageError, without_secrets, write_object
 from tallymark_runtime.object_stores.urls import open_target
 
 PART_BYTES = 64 * 1024
@@ -94,6 +94,40 @@ def test_a_key_with_rights_for_one_folder_is_enough(server: BucketServer) -> Non
     assert target.names("a") == ["large", "one"]
     target.delete("a/large")
     assert set(server.objects) == {f"of/us/inner/{name}" for name in ("a/one", "b/two", MARKER)}
+
+
+@pytest.mark.parametrize("kind", ["s3", "abfs"])
+@pytest.mark.parametrize("data", [b"", b"1", bytes(2 * PART_BYTES)], ids=["empty", "small", "in parts"])
+def test_an_object_in_cold_storage_is_missing_until_it_is_stored_again(
+    server: BucketServer, kind: str, data: bytes
+) -> None:
+    """Its name stays taken meanwhile."""
+    server.objects, server.cold = {"of/us/a/cold": data, "of/us/a/warm": data}, {"of/us/a/cold"}
+    target = open_target(server.url(kind))
+    with pytest.raises(ColdStorageError, match="in cold storage: 'a/cold'"):
+        list(target.read("a/cold"))
+    assert (target.readable_names("a"), target.names("a")) == (["warm"], ["cold", "warm"])
+    assert target.size("a/cold") == len(data)
+    assert not target.add("a/cold", b"other")
+    write_object(target, "a/cold", data)
+    assert target.readable_names("a") == ["cold", "warm"]
+    assert b"".join(target.read("a/cold")) == data
+
+
+@pytest.mark.ci
+def test_a_large_folder_is_searched_for_cold_storage_with_few_requests(server: BucketServer) -> None:
+    """S3's rules pass over small objects by default."""
+    names = [f"{number:03d}" for number in range(200)]
+    large = names[100::10]
+    server.objects = {f"of/us/a/{name}": b"large" if name in large else b"1" for name in names}
+    target = open_target(server.url("s3"))
+    assert target.readable_names("a") == names
+    assert len(server.requests) < 40
+    server.cold = {f"of/us/a/{name}" for name in large[:5]}
+    assert target.readable_names("a") == [name for name in names if name not in large[:5]]
+    server.requests.clear()
+    assert target.readable_names("a", ["110", "111"]) == ["111"]
+    assert len(server.requests) == 3
 
 
 def test_objects_that_stand_for_folders_are_ignored(server: BucketServer) -> None:

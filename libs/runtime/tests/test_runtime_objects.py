@@ -85,7 +85,8 @@ def test_an_object_is_there_whole_or_not_at_all(target: Target) -> None:
     put(target, "a/inner/three", b"3")
     assert target.size("a/one") == len(large)
     assert b"".join(target.read("a/one")) == large
-    assert target.names("a") == ["one", "two"]
+    assert target.names("a") == target.readable_names("a") == ["one", "two"]
+    assert target.readable_names("a", {"two", "missing"}) == ["two"]
     put(target, "a/one", b"other")
     assert b"".join(target.read("a/one")) == b"other"
     given_up = target.create("a/four")

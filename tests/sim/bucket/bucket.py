@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import reduce
 from typing import Any, NamedTuple
 
@@ -133,6 +133,9 @@ class Line:
 
     def names(self, folder: str) -> list[str]:
         return self._request(lambda: self._bucket.target.names(folder))
+
+    def readable_names(self, folder: str, among: Collection[str] | None = None) -> list[str]:
+        return self._request(lambda: self._bucket.target.readable_names(folder, among))
 
     def folders(self, folder: str) -> list[str]:
         return self._request(lambda: self._bucket.target.folders(folder))

@@ -7,7 +7,7 @@ change, as its disk may. Committed objects stay, whatever happens to the process
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from tallymark_runtime.object_stores.targets import MemoryTarget, Writer
@@ -50,6 +50,10 @@ class SimTarget:
 
     def names(self, folder: str) -> list[str]:
         found: list[str] = self._call(self._remote.names, folder)
+        return found
+
+    def readable_names(self, folder: str, among: Collection[str] | None = None) -> list[str]:
+        found: list[str] = self._call(self._remote.readable_names, folder, among)
         return found
 
     def delete(self, name: str) -> None:

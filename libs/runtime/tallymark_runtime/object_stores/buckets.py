@@ -8,6 +8,9 @@ rule on the bucket removes them.
 
 A target writes only its objects and `MARKER`, all under the prefix that the URL names. It creates no objects
 for folders.
+
+The client's listings don't have storage classes, and no listing of S3 has the archive tiers of
+Intelligent-Tiering. So `readable_names` finds cold storage by reading one byte of some objects.
 """
 
 from __future__ import annotations
@@ -16,16 +19,19 @@ import contextlib
 import errno
 import queue
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
 from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError
+from obstore.store import AzureStore
 
-from tallymark_runtime.object_stores.targets import MARKER, MARKER_TEXT, READ_BYTES
+from tallymark_runtime.object_stores.targets import MARKER, MARKER_TEXT, READ_BYTES, ColdStorageError
 from tallymark_runtime.system.randomness import secret_bytes
 
 if TYPE_CHECKING:
-    from obstore.store import AzureStore, GCSStore, S3Store
+    from obstore import ObjectMeta
+    from obstore.store import GCSStore, S3Store
 
     from tallymark_runtime.object_stores.targets import Writer
 
@@ -35,6 +41,9 @@ PART_BYTES: Final = 8 * 1024 * 1024  # of an upload in parts; services take 10,0
 PARTS_MAX: Final = 2  # are sent at a time: with the part that gathers, an upload takes up to 32 MiB of memory
 _CLAIM: Final = ".claim"  # at the end of the name of an object by which a writer claims a name
 _NO_BUCKET: Final = ("NoSuchBucket", "ContainerNotFound")  # codes of errors: S3's and Google's, and Azure's
+_COLD: Final = ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated")  # S3's, and Azure's
+_OLDEST_TRIED: Final = 32  # objects of a folder that are always tried for cold storage
+_TRIES_MAX: Final = 8  # at a time
 _BAD_CREDENTIALS: Final = (
     "SignatureDoesNotMatch",
     "InvalidAccessKeyId",
@@ -49,7 +58,7 @@ def missing_bucket(name: str) -> str:
 
 
 @contextlib.contextmanager
-def _reached(store: BucketStore) -> Iterator[None]:
+def _reached(store: BucketStore, name: str = "") -> Iterator[None]:
     """Turn errors of the client into OSError, with the sentence for people only."""
     try:
         yield
@@ -57,8 +66,10 @@ def _reached(store: BucketStore) -> Iterator[None]:
         sentence = str(error).split("\n\nDebug source:", 1)[0].strip()
         if any(f"<Code>{code}</Code>" in sentence for code in _NO_BUCKET):
             config: Mapping[str, object] = store.config
-            name = config.get("bucket") or config.get("container_name")
-            raise OSError(missing_bucket(str(name))) from None
+            bucket = config.get("bucket") or config.get("container_name")
+            raise OSError(missing_bucket(str(bucket))) from None
+        if any(f"<Code>{code}</Code>" in sentence for code in _COLD):
+            raise ColdStorageError(name) from None
         if isinstance(error, FileNotFoundError):
             raise FileNotFoundError(errno.ENOENT, sentence) from None
         if any(f"<Code>{code}</Code>" in sentence for code in _BAD_CREDENTIALS):
@@ -97,7 +108,8 @@ class BucketTarget:
             if not isinstance(error.__cause__, PermissionDeniedError):
                 raise
         # S3 refuses to say that an object is missing to a key that may not list the whole bucket.
-        return self._list(name.rpartition("/")[0]).get(name)
+        found = self._list(name.rpartition("/")[0]).get(name)
+        return None if found is None else found["size"]
 
     def create(self, name: str) -> Writer:
         """Begin an object."""
@@ -123,7 +135,7 @@ class BucketTarget:
         with _reached(self._store):
             try:
                 self._sending.put(name, data, mode="create", use_multipart=False)
-            except AlreadyExistsError:
+            except AlreadyExistsError:  # also Azure's answer for a name in cold storage
                 return False
             return True
 
@@ -167,7 +179,7 @@ class BucketTarget:
 
         After a broken connection the next one goes on from there.
         """
-        with _reached(self._store):
+        with _reached(self._store, name):
             pieces = iter(self._store.get(name).stream(min_chunk_size=READ_BYTES))
         while True:
             with _reached(self._store):
@@ -180,18 +192,45 @@ class BucketTarget:
         """Return the names in a folder."""
         return sorted(name.removeprefix(f"{folder}/") for name in self._list(folder))
 
+    def readable_names(self, folder: str, among: Collection[str] | None = None) -> list[str]:
+        """Return the names in a folder, without those in cold storage.
+
+        If any of the likeliest objects is in cold storage, all are tried.
+        """
+        listed = self._list(folder)
+        wanted = listed.keys() if among is None else listed.keys() & {f"{folder}/{name}" for name in among}
+        likeliest, others = _by_likelihood([listed[path] for path in wanted])
+        cold = self._cold_ones(likeliest)
+        if cold:
+            cold |= self._cold_ones(others)
+        return sorted(path.removeprefix(f"{folder}/") for path in wanted - cold)
+
+    def _cold_ones(self, objects: list[ObjectMeta]) -> set[str]:
+        """Return the names of those that are in cold storage, or have just been deleted."""
+
+        def is_cold(item: ObjectMeta) -> bool:
+            try:
+                _try_reading(self._store, item["path"], item["size"])
+            except FileNotFoundError:
+                return True
+            return False
+
+        with ThreadPoolExecutor(_TRIES_MAX, "cold") as threads:  # an error cancels those that haven't begun
+            found = zip(objects, threads.map(is_cold, objects), strict=True)
+            return {item["path"] for item, is_found in found if is_found}
+
     def folders(self, folder: str) -> list[str]:
         """Return the names of the folders in a folder."""
         with _reached(self._store):
             found = self._store.list_with_delimiter(folder)["common_prefixes"]
         return sorted(path.rstrip("/").rpartition("/")[2] for path in found)
 
-    def _list(self, folder: str) -> dict[str, int]:
-        """Return the sizes of a folder's objects, by their whole names."""
+    def _list(self, folder: str) -> dict[str, ObjectMeta]:
+        """Return a folder's objects, by their whole names."""
         with _reached(self._store):
             found = self._store.list_with_delimiter(folder)["objects"]
         # An object with the folder's own name is a marker, as other programs make them for folders.
-        return {item["path"]: item["size"] for item in found if item["path"].startswith(f"{folder}/")}
+        return {item["path"]: item for item in found if item["path"].startswith(f"{folder}/")}
 
     def delete(self, name: str) -> None:
         """Remove an object."""
@@ -213,6 +252,43 @@ def _is_claim(other: str, name: str) -> bool:
     return other.startswith(f"{name}.") and other.endswith(_CLAIM)
 
 
+def _by_likelihood(objects: list[ObjectMeta]) -> tuple[list[ObjectMeta], list[ObjectMeta]]:
+    """Return the objects that a lifecycle rule reaches first, and the others.
+
+    A rule takes the objects above some age and size. If it takes any, it takes one that is larger than all
+    older objects. The oldest are added, because a service applies a rule in no certain order.
+    """
+    likeliest: list[ObjectMeta] = []
+    others: list[ObjectMeta] = []
+    largest = 0
+    for index, item in enumerate(sorted(objects, key=lambda one: (one["last_modified"], one["path"]))):
+        (likeliest if index < _OLDEST_TRIED or item["size"] > largest else others).append(item)
+        largest = max(largest, item["size"])
+    return likeliest, others
+
+
+def _try_reading(store: BucketStore, name: str, size: int) -> None:
+    """Ask for an object's first byte. Raises as `read`."""
+    with _reached(store, name):
+        try:
+            store.get(name, options={"range": (0, 1)} if size else {})
+        except BaseError as error:
+            if "non-partial response" not in str(error):  # HTTP allows a server to send the whole object
+                raise
+
+
+def _delete_if_cold(store: BucketStore, name: str) -> None:
+    """Make way for an object. Azure writes no block to a name in cold storage."""
+    try:
+        with _reached(store, name):
+            store.get(name)
+    except ColdStorageError:
+        with contextlib.suppress(FileNotFoundError), _reached(store):
+            store.delete(name)
+    except FileNotFoundError:
+        pass
+
+
 class _BucketWriter:
     """Gathers an object, and sends it in parts once it is larger than one of them."""
 
@@ -230,6 +306,8 @@ class _BucketWriter:
         self._gathered.append(data)
         self._bytes += len(data)
         if self._bytes > PART_BYTES:
+            if isinstance(self._store, AzureStore):  # the parts can't be sent a second time
+                _delete_if_cold(self._store, self._name)
             self._upload = _Upload(self._store, self._name)
             for piece in self._gathered:
                 self._upload.send(piece)
@@ -239,7 +317,14 @@ class _BucketWriter:
         if self._upload is not None:
             self._upload.complete()
             return
-        with _reached(self._store):
+        try:
+            self._put()
+        except ColdStorageError:
+            _delete_if_cold(self._store, self._name)
+            self._put()
+
+    def _put(self) -> None:
+        with _reached(self._store, self._name):
             self._store.put(self._name, b"".join(self._gathered), use_multipart=False)
 
     def abort(self) -> None:

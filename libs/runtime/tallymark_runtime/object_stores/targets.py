@@ -13,7 +13,7 @@ import contextlib
 import errno
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -28,6 +28,13 @@ MARKER_TEXT: Final = (
 )
 _DEAD_S: Final = 3600  # without a write: the file's writer is dead
 _PRIVATE_FOLDER: Final = "coordinator"  # of a backup: its objects have secrets, and are for this user alone
+
+
+class ColdStorageError(FileNotFoundError):
+    """An object is in a storage class from which it can't be read at once, so it counts as missing."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(errno.ENOENT, "the object is in cold storage", name)
 
 
 class Writer(Protocol):
@@ -49,7 +56,8 @@ class Writer(Protocol):
 class Target(Protocol):
     """Objects by name; a name has folders, separated by slashes.
 
-    All calls may wait for a disk or a network.
+    All calls may wait for a disk or a network. An object in cold storage is missing for `read` and
+    `readable_names`. For the other calls it exists, and `create` replaces it.
     """
 
     def size(self, name: str) -> int | None:
@@ -73,6 +81,13 @@ class Target(Protocol):
 
     def names(self, folder: str) -> list[str]:
         """Return the sorted names of a folder's objects, without the folder; none if it doesn't exist."""
+        ...
+
+    def readable_names(self, folder: str, among: Collection[str] | None = None) -> list[str]:
+        """Like `names`, without the objects in cold storage.
+
+        `among` limits the answer to these names, which saves requests.
+        """
         ...
 
     def delete(self, name: str) -> None:
@@ -106,6 +121,10 @@ def write_object(target: Target, name: str, data: bytes) -> None:
         writer.abort()
         raise
     writer.commit()
+
+
+def _among(names: list[str], among: Collection[str] | None) -> list[str]:
+    return names if among is None else sorted(set(names).intersection(among))
 
 
 def without_secrets(url: str) -> str:
@@ -188,6 +207,10 @@ class FolderTarget:
             return []
         return sorted(entry.name for entry in path.iterdir() if entry.is_file())
 
+    def readable_names(self, folder: str, among: Collection[str] | None = None) -> list[str]:
+        """Return the names in a folder, which has no cold storage."""
+        return _among(self.names(folder), among)
+
     def delete(self, name: str) -> None:
         """Remove an object."""
         (self.root / name).unlink(missing_ok=True)
@@ -265,10 +288,12 @@ class MemoryTarget:
 
     Attributes:
         objects: by name; tests may change them.
+        cold: the names of the objects in cold storage; tests may add names.
     """
 
     def __init__(self, *, capacity_bytes: int | None = None, shows_early: bool = False) -> None:
         self.objects: dict[str, bytes] = {}
+        self.cold: set[str] = set()
         self._capacity_bytes = capacity_bytes
         self._shows_early = shows_early
         self._adding = threading.Lock()
@@ -314,6 +339,8 @@ class MemoryTarget:
         """Return an object's bytes, piece by piece."""
         if name not in self.objects:
             raise FileNotFoundError(errno.ENOENT, "there is no such object", name)
+        if name in self.cold:
+            raise ColdStorageError(name)
         data = self.objects[name]
         for position in range(0, len(data), READ_BYTES):
             yield data[position : position + READ_BYTES]
@@ -322,14 +349,20 @@ class MemoryTarget:
         """Return the names in a folder."""
         return sorted(name for name in self._inside(folder) if "/" not in name)
 
+    def readable_names(self, folder: str, among: Collection[str] | None = None) -> list[str]:
+        """Return the names in a folder, without those in cold storage."""
+        return [name for name in _among(self.names(folder), among) if f"{folder}/{name}" not in self.cold]
+
     def delete(self, name: str) -> None:
         """Remove an object."""
         self.objects.pop(name, None)
+        self.cold.discard(name)
 
     def delete_all(self, folder: str, names: Sequence[str]) -> None:
         """Remove objects."""
         for name in names:
             self.objects.pop(f"{folder}/{name}", None)
+            self.cold.discard(f"{folder}/{name}")
 
 
 class _MemoryWriter:
@@ -348,6 +381,7 @@ class _MemoryWriter:
 
     def commit(self) -> None:
         self._objects[self._name] = bytes(self._data)
+        self._target.cold.discard(self._name)
 
     def abort(self) -> None:
         self._data.clear()
@@ -415,6 +449,10 @@ class ArrowTarget:
         """Return the names in a folder."""
         found = self._fs.get_file_info(self._selector(self._path(folder), allow_not_found=True))
         return sorted(info.base_name for info in found if info.type == self._types.File)
+
+    def readable_names(self, folder: str, among: Collection[str] | None = None) -> list[str]:
+        """Return the names in a folder, which has no cold storage."""
+        return _among(self.names(folder), among)
 
     def delete(self, name: str) -> None:
         """Remove an object."""

@@ -64,7 +64,7 @@ async def is_endangered(target: Target, objects: Collection[str], offload: Offlo
         return True
     folders = {layout.folder_of(name) for name in objects}
     if len(objects) > _LOOKS_PER_LISTING * len(folders):
-        objects = set(objects) - await requests.list_objects(target, folders, offload)
+        objects = set(objects) - await requests.list_stored(target, folders, offload)
     return None in await requests.for_each(lambda name: offload(target.size, name), sorted(objects))
 
 

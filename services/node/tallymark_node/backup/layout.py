@@ -20,7 +20,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Annotated, Final
 
 import google_crc32c
@@ -31,7 +31,7 @@ from tallymark_protocol.release import DATA_FORMAT, FIRST_MARKED_FORMAT
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.data_format import LaterFormatError, check_format
-from tallymark_runtime.object_stores.targets import Target
+from tallymark_runtime.object_stores.targets import ColdStorageError, Target
 from tallymark_store.checkpoints.checkpoint import STATE
 from tallymark_store.fold.files.alert_files import AlertFile, head_crc
 
@@ -57,7 +57,7 @@ _ObjectName = Annotated[str, msgspec.Meta(pattern=rf"\A{_PLAIN}(/{_PLAIN})*\Z")]
 
 
 class DamagedObjectError(RemoteProtocolError):
-    """An object is missing, has a bad sector, or differs from what was written."""
+    """An object is missing, is in cold storage, has a bad sector, or differs from what was written."""
 
     @classmethod
     def of(cls, name: str, problem: str) -> DamagedObjectError:
@@ -222,14 +222,26 @@ def object_folders(partition_count: int) -> set[str]:
     }
 
 
-def list_objects(target: Target, folders: Iterable[str]) -> set[str]:
-    """Return the names of the objects in these folders, without foreign files. Raises OSError."""
-    return {
-        f"{folder}/{name}"
-        for folder in sorted(folders)
-        for name in target.names(folder)
-        if _OBJECT.fullmatch(name)
-    }
+def list_objects(target: Target, folders: Iterable[str], among: Collection[str] | None = None) -> set[str]:
+    """Return the names of the objects in these folders, without foreign files and cold storage.
+
+    `among` limits the answer to these objects, which saves requests. Raises OSError.
+    """
+    found: set[str] = set()
+    for folder in sorted(folders):
+        inside = f"{folder}/"
+        names = among and {name.removeprefix(inside) for name in among if name.startswith(inside)}
+        found |= _objects(folder, target.readable_names(folder, names))
+    return found
+
+
+def list_stored(target: Target, folder: str) -> set[str]:
+    """Return the names of a folder's objects, including those in cold storage. Raises OSError."""
+    return _objects(folder, target.names(folder))
+
+
+def _objects(folder: str, names: list[str]) -> set[str]:
+    return {f"{folder}/{name}" for name in names if _OBJECT.fullmatch(name)}
 
 
 def is_dispensable(name: str) -> bool:
@@ -381,6 +393,8 @@ def read_pieces(target: Target, name: str) -> Iterator[bytes]:
     """Yield an object's bytes. Raises DamagedObjectError (it is missing, or has a bad sector), OSError."""
     try:
         yield from target.read(name)
+    except ColdStorageError:
+        raise DamagedObjectError.of(name, "is in cold storage") from None
     except FileNotFoundError:
         raise DamagedObjectError.of(name, "is missing") from None
     except OSError as error:

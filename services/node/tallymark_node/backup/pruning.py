@@ -23,7 +23,7 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.release import FIRST_MARKED_FORMAT
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.data_format import LaterFormatError
-from tallymark_runtime.object_stores.targets import Target, write_object
+from tallymark_runtime.object_stores.targets import ColdStorageError, Target, write_object
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.engine.ports import Offload
 
@@ -107,7 +107,7 @@ async def _delete_backups(
     before = await offload(layout.load_checked, target, _UNLISTED, _Unlisted) or _Unlisted(0, {})
     numbers = await offload(layout.numbers, target)
     folders = {layout.folder_of(name) for name in before.since_ns}
-    existing = await requests.list_objects(target, folders, offload)
+    existing = await requests.list_stored(target, folders, offload)
     seen: set[int] = set()
     listed: set[str] = set()  # by any manifest, even an expired one
     needed: set[str] = set()  # by a manifest that stays
@@ -116,7 +116,7 @@ async def _delete_backups(
         if (backup := await offload(_load, target, number)) is None:
             continue
         more = layout.object_folders(backup.cluster.partition_count) - folders
-        existing |= await requests.list_objects(target, more, offload)
+        existing |= await requests.list_stored(target, more, offload)
         folders |= more
         objects = backup.objects.keys()
         seen.add(backup.number)
@@ -161,6 +161,10 @@ def _load(target: Target, number: int) -> Backup | None:
     except RemoteProtocolError as error:
         raise _UnreadableManifestError(
             f"{error.message}; it may list any object: put an intact {name} back, or delete it"
+        ) from None
+    except ColdStorageError:
+        raise _UnreadableManifestError(
+            f"{name} is in cold storage, and may list any object: have the service restore it, or delete it"
         ) from None
     except OSError as error:
         if not isinstance(error, FileNotFoundError) or number in layout.numbers(target):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import Final
 
 from tallymark_node.backup import layout
@@ -36,9 +36,17 @@ async def for_each[T, R](
     return [results[index] for index in range(len(waiting))]
 
 
-async def list_objects(target: Target, folders: Iterable[str], offload: Offload) -> set[str]:
-    """Return the names of the objects in these folders. Raises OSError."""
-    found = await for_each(lambda folder: offload(layout.list_objects, target, [folder]), sorted(folders))
+async def list_objects(
+    target: Target, folders: Iterable[str], offload: Offload, among: Collection[str] | None = None
+) -> set[str]:
+    """Return the objects in these folders that can be read, as `layout.list_objects`. Raises OSError."""
+    found = await for_each(lambda one: offload(layout.list_objects, target, [one], among), sorted(folders))
+    return {name for names in found for name in names}
+
+
+async def list_stored(target: Target, folders: Iterable[str], offload: Offload) -> set[str]:
+    """Return the objects in these folders, including those in cold storage. Raises OSError."""
+    found = await for_each(lambda folder: offload(layout.list_stored, target, folder), sorted(folders))
     return {name for names in found for name in names}
 
 

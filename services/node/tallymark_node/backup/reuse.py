@@ -8,6 +8,8 @@ An ended month is stored once, so one flipped bit would spoil every later backup
   another replica was the leader.
 - the backup has so far read less than `READ_BYTES_MIN`, or less than a seventh of the reused bytes.
 
+Of the other objects, a backup checks only that they are there, and not in cold storage.
+
 A server verifies its objects apart from its backups. Its backups reuse `trusted` objects without a request.
 """
 
@@ -17,7 +19,7 @@ import hashlib
 from collections.abc import Collection
 from typing import Final
 
-from tallymark_node.backup import requests
+from tallymark_node.backup import layout, requests
 from tallymark_node.backup.layout import Backup
 from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.object_stores.targets import Target
@@ -59,6 +61,7 @@ class ReuseCheck:
         self._listed = {} if previous is None else previous.objects
         self._reads_all = reads_all
         self._intact: set[str] = set()  # read or written by this backup: a new cut doesn't read them again
+        self._readable: dict[str, set[str]] = {}  # by folder: of the objects in `_listed`
         self._reused_bytes = 0
         self._read_bytes = 0
         self.turn = 0 if previous is None else (previous.turn + 1) % TURNS
@@ -68,7 +71,7 @@ class ReuseCheck:
     async def check(self, name: str, size: int, crc32c: int, *, must_read: bool = False) -> bool:
         """Return whether the backup may reuse an object. Otherwise the caller must store it.
 
-        Raises OSError if the target can't be asked for the object's size.
+        Raises OSError if the target can't be asked whether it has the object.
         """
         if name in self._trusted and not must_read:
             return True
@@ -80,7 +83,7 @@ class ReuseCheck:
         if name in self._intact:
             return True
         self._reused_bytes += size
-        if not (must_read or self._is_due(name)):
+        if not (must_read or self._is_due(name)) and await self._is_readable(name):
             return True
         self._read_bytes += size
         self.read.add(name)
@@ -95,6 +98,13 @@ class ReuseCheck:
     def note_written(self, name: str) -> None:
         """Record that this backup has stored an object."""
         self._intact.add(name)
+
+    async def _is_readable(self, name: str) -> bool:
+        folder = layout.folder_of(name)
+        if folder not in self._readable:
+            found = await requests.list_objects(self._target, [folder], self._offload, self._listed)
+            self._readable[folder] = found
+        return name in self._readable[folder]
 
     def _is_due(self, name: str) -> bool:
         return (

@@ -15,7 +15,7 @@ from tallymark_node.backup.continuous import increments
 from tallymark_node.backup.continuous.increments import PER_FOLDER, Increment, Part
 from tallymark_node.backup.format_marks import INCREMENTS, MARK_MILLION
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime.object_stores.targets import MARKER, MARKER_TEXT, ConditionalTarget
+from tallymark_runtime.object_stores.targets import MARKER, MARKER_TEXT, ColdStorageError, ConditionalTarget
 from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store.engine.ports import Offload
 
@@ -44,7 +44,7 @@ class Chain:
         return result
 
     async def newest_number(self) -> int:
-        """Return the number of the newest increment; 0 if there is none."""
+        """Return the number of the newest increment, even if it is in cold storage; 0 if there is none."""
         for million in await self._descending(self.target.folders, INCREMENTS, 6):
             if million >= MARK_MILLION:
                 continue
@@ -90,7 +90,7 @@ class Chain:
         return await self.request(b"".join, layout.read_object(self.target, name, part.bytes, part.crc32c))
 
     async def has(self, name: str) -> bool:
-        """Return whether an object exists."""
+        """Return whether an object exists, be it in cold storage."""
         return await self.request(self.target.size, name) is not None
 
     async def add(self, increment: Increment) -> bool:
@@ -99,7 +99,10 @@ class Chain:
         if await self.request(self.target.add_exclusively, name, data):
             return True
         # An earlier attempt may have arrived, and only its answer was lost.
-        return await self.request(lambda: b"".join(self.target.read(name))) == data
+        try:
+            return await self.request(lambda: b"".join(self.target.read(name))) == data
+        except ColdStorageError:
+            return False  # too old to be that attempt
 
     async def check_conditions(self) -> None:
         """Raise InvalidRequestError if the bucket lets two writers create the same object."""
