@@ -1,5 +1,6 @@
 """The disk port: one contract for the real disk and its twin in memory, and the twin's simulated faults."""
 
+import contextlib
 import errno
 import random
 
@@ -7,6 +8,7 @@ import numpy as np
 import pytest
 
 from tallymark_runtime.disk import Disk, DiskError, DiskFullError, FileMissingError, MemoryDisk, RealDisk
+from tallymark_runtime.disk.copy_on_write import CopyOnWriteDisk
 
 
 @pytest.fixture(params=["real", "memory"])
@@ -149,6 +151,33 @@ def test_a_folder_can_be_locked_once(disk):
 def test_a_disk_reports_its_free_bytes(disk):
     """A test's disk has some."""
     assert disk.free_bytes() > 0
+
+
+def test_a_copy_on_write_shows_its_changes_to_all_handles_and_none_to_the_original(disk):
+    for name in ("written", "renamed", "removed", "replaced"):
+        with contextlib.closing(disk.at("inner").create(name)) as file:
+            file.write(0, [name.encode()])
+    scratch = MemoryDisk()
+    copy = CopyOnWriteDisk(disk, scratch).at("inner")
+    with contextlib.closing(copy.open("written")) as reader, contextlib.closing(copy.open("written")) as file:
+        file.write_sync(0, [b"W"])
+        assert bytes(reader.read(0, 99)) == b"Written"
+    copy.rename("renamed", "replaced")
+    copy.remove("removed")
+    copy.create("new").close()
+    with pytest.raises(FileMissingError):
+        copy.open("removed")
+
+    def contents(folder):
+        with contextlib.ExitStack() as stack:
+            files = [stack.enter_context(contextlib.closing(folder.open(name))) for name in folder.list()]
+            return {file.name: bytes(file.map()).decode() for file in files}
+
+    assert contents(copy) == {"new": "", "replaced": "renamed", "written": "Written"}
+    assert contents(disk.at("inner")) == {
+        name: name for name in ("written", "renamed", "removed", "replaced")
+    }
+    assert sorted(contents(scratch).values()) == ["", "Written"]
 
 
 def test_a_full_disk_still_overwrites_files():
