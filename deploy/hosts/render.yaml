@@ -10,7 +10,7 @@ services:
     region: oregon # choose your application's region
     dockerfilePath: ./deploy/compose/Dockerfile
     dockerContext: .
-    healthCheckPath: /readyz
+    healthCheckPath: /healthz # Render restarts by this path, and a long recovery fails /readyz
     disk:
       name: tallymark
       mountPath: /var/lib/tallymark
