@@ -18,6 +18,14 @@ from tallymark_node.stand_in.server import KEY, WEBHOOK_SECRET, StandIn
 from tallymark_protocol.periods.boundaries import DAY_NS, DAY_S
 
 _MONTH_S: Final = 31 * DAY_S
+_DOLLARS_PER_MILLION: Final = {
+    "GET": 0.4,
+    "HEAD": 0.4,
+    "PUT": 5.0,
+    "POST": 5.0,
+    "LIST": 5.0,
+    "DELETE": 0.0,
+}  # at S3
 
 
 async def idle_requests(seconds: float, settling_s: float) -> AsyncIterator[str]:
@@ -30,6 +38,7 @@ async def idle_requests(seconds: float, settling_s: float) -> AsyncIterator[str]
     following = {"stripe_key": KEY, "stripe_webhook_secret": WEBHOOK_SECRET, "stripe_url": stripe.url}
     kinds = {
         "an empty server": {},
+        "an empty server with backup_wait": {"backup_wait": "true"},
         "with a plan, a sender, a webhook and Stripe": following,
         "the same with backup_wait": following | {"backup_wait": "true"},
     }
@@ -43,14 +52,18 @@ async def idle_requests(seconds: float, settling_s: float) -> AsyncIterator[str]
                 **SETTINGS, **settings, backup_url=url, webhook_allow_private="true"
             )
             server = await asyncio.to_thread(stack.enter_context, fresh)
-            if settings:
+            if "stripe_key" in settings:
                 await _configure(server.address, stripe.url)
         await asyncio.sleep(settling_s)
         before = {name: one.requests() for name, one in proxies.items()}
         await asyncio.sleep(seconds)
         for name, one in proxies.items():
             made = one.requests() - before[name]
-            yield f"{name}: {made.total() * _MONTH_S / seconds:,.0f} a month; {dict(made)} in {seconds:.0f} s"
+            dollars = sum(count * _DOLLARS_PER_MILLION[kind] for kind, count in made.items()) / 1e6
+            yield (
+                f"{name}: {made.total() * _MONTH_S / seconds:,.0f} a month, "
+                f"or ${dollars * _MONTH_S / seconds:.2f}; {dict(made)} in {seconds:.0f} s"
+            )
 
 
 async def _configure(address: str, stripe_url: str) -> None:

@@ -13,7 +13,14 @@ from typing import Any, Final, NamedTuple
 from tallymark_bench.harness.closed_loop import run_with_uvloop
 
 DELAY_S: Final = 0.05
-_METHODS: Final = (b"GET", b"HEAD", b"PUT", b"POST", b"DELETE")
+_METHODS: Final = (
+    b"GET",
+    b"HEAD",
+    b"PUT",
+    b"POST",
+    b"DELETE",
+    b"LIST",
+)  # a listing is a GET at the price of a PUT
 _PROCESSES: Final = multiprocessing.get_context("spawn")
 
 
@@ -58,7 +65,8 @@ def _serve(listener: socket.socket, port: int, delay_s: float, counts: Any) -> N
                 while data := await reader.read(1 << 20):
                     # A client awaits each answer, so a request begins a read.
                     if (method := data[:8].partition(b" /")[0]) in _METHODS:
-                        counts[_METHODS.index(method)] += 1
+                        is_listing = method == b"GET" and b"list-type=" in data.partition(b"\r\n")[0]
+                        counts[_METHODS.index(b"LIST" if is_listing else method)] += 1
                     waiting.append(data)
                     loop.call_later(delay_s, lambda: _write(bucket, waiting.popleft()))
             finally:

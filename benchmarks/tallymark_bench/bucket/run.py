@@ -59,7 +59,7 @@ def waiting(bucket: str, pairs: int) -> None:
 
 
 @main.command()
-@click.option("--seconds", type=click.IntRange(1), default=600)
+@click.option("--seconds", type=click.IntRange(1), default=900, help="900 include one verification.")
 @click.option("--settle", default=90, help="Seconds before the count begins.")
 def idle(seconds: int, settle: int) -> None:
     """The requests of idle servers."""
