@@ -157,10 +157,12 @@ class Selector:
 
     def writer_to_replace(self, selected: Selected, secrets: Sequence[str]) -> str | None:
         """Return the writer after which the restored server can begin a new history; None if it can't."""
-        if self.head is None or (contents := self.head.contents) is None:
-            return None if self.head is None else self.head.writer
+        is_damaged = self.head is None and isinstance(self.problem, DamagedObjectError)
+        head = self.last.increment if is_damaged and self.last else self.head
+        if head is None or (contents := head.contents) is None:
+            return None if head is None else head.writer
         is_own = contents.cluster.lasting_id == selected.backup.cluster.lasting_id
-        return self.head.writer if is_own and _has_secret(contents, secrets) else None
+        return head.writer if is_own and _has_secret(contents, secrets) else None
 
     async def way_out(self, error: DamagedObjectError) -> str:
         """Return which moment can be restored in place of the selected one; "" if none was selected."""

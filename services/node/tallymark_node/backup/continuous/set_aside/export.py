@@ -67,8 +67,8 @@ from tallymark_store.whole_files import write_synced
 
 _log = logging.getLogger(__name__)
 
-_SUMMARY: Final = "summary.json"
-_CHANGES: Final = "changes.txt"
+SUMMARY: Final = "summary.json"
+CHANGES: Final = "changes.txt"
 _FILE_LINES: Final = 50_000  # a resend reads a whole file
 _PLACE: Final = re.compile(r"the event at ([0-9]+):([0-9]+)")
 _ADVICE: Final = {
@@ -125,7 +125,7 @@ async def _save(chain: Chain, fork: Fork | None, data_dir: Path, lost: Path, wai
         source = [*ends, sum(map(len, retried.values()))]
         with contextlib.suppress(OSError, msgspec.DecodeError):
             if (
-                earlier := msgspec.json.decode((lost / _SUMMARY).read_bytes(), type=_Summary)
+                earlier := msgspec.json.decode((lost / SUMMARY).read_bytes(), type=_Summary)
             ).source == source:
                 return earlier.sentences
         shutil.rmtree(lost, ignore_errors=True)
@@ -134,7 +134,7 @@ async def _save(chain: Chain, fork: Fork | None, data_dir: Path, lost: Path, wai
         export.changes.update(damages)
         await export.add_store(store, wal, retried)
     sentences = export.finish(lost, _ADVICE)
-    write_synced(RealDisk(lost), _SUMMARY, msgspec.json.encode(_Summary(source, sentences)))
+    write_synced(RealDisk(lost), SUMMARY, msgspec.json.encode(_Summary(source, sentences)))
     return sentences
 
 
@@ -239,6 +239,11 @@ class Export:
             "dropped, or only at archive_url"
             for start, end in events.unreadable
         )
+        self.changes.update(
+            f"the metric {code} was defined in a damaged increment: if it is missing, create it as it was"
+            for code in events.lost_metrics.values()
+            if not is_internal(code)
+        )
         # A void follows its event. Refunded and withdrawn takes are voids too.
         voided = {place.offset for row in rows() if (place := _voided_by(row))}
         cancelled = set[int]()  # the voided events that the bucket lacks
@@ -248,7 +253,7 @@ class Export:
                 self._left_out["of erased accounts"] += not is_internal(row.metric)
             elif is_internal(row.metric):
                 self._add_internal(row, name or str(row.account), cancelled)
-            elif row.metric_uid not in self._uids:
+            elif row.metric_uid not in self._uids and row.metric_uid not in events.lost_metrics:
                 self._left_out[f"of the deleted metric {row.metric}"] += 1
             elif _amends_a_counted_event(row, cancelled):
                 self._left_out["of amendments, which you must repeat"] += 1
@@ -336,13 +341,13 @@ class Export:
         lines = sorted(self.changes)
         lines += [f"left out: {many(count, 'event')} {why}" for why, count in (+self._left_out).items()]
         if lines:
-            write_synced(self._disk, _CHANGES, "".join(f"{printable(line)}\n" for line in lines).encode())
+            write_synced(self._disk, CHANGES, "".join(f"{printable(line)}\n" for line in lines).encode())
             what_to_do = (
                 "they weren't acknowledged"
                 if self._has_waited
                 else "repeat the missing ones, definitions and grants before any events"
             )
-            sentences.insert(0, advice["changes"].format(path=lost / _CHANGES, what_to_do=what_to_do))
+            sentences.insert(0, advice["changes"].format(path=lost / CHANGES, what_to_do=what_to_do))
         return sentences
 
 

@@ -12,11 +12,14 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from tallymark_protocol.chunks.payload import COLUMNS
+from tallymark_protocol.chunks.payload import COLUMNS, OK, explain, locate_payload, metric_codes
+from tallymark_protocol.definitions.metrics import MetricRecord, shared_record
 from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.model import MetricSchema
+from tallymark_protocol.periods.zones import UTC
 from tallymark_protocol.values.identifiers import encode_event_id
 from tallymark_runtime.cluster.records import Cluster
-from tallymark_runtime.disk import Disk
+from tallymark_runtime.disk import ByteArray, Disk
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.event_columns import file_schema
 from tallymark_store.archive.lazy_arrow import pa, pc
@@ -24,13 +27,16 @@ from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.slices import SLICE_EVENTS
 from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.checkpoints import checkpoint, loader, wal_start
+from tallymark_store.partition.account_names import decode_names
 from tallymark_store.partition.folder import folder
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.record_source import WalSource
 from tallymark_store.verify.archived_files import log_tables
 from tallymark_store.verify.overlay_disk import OverlayDisk
-from tallymark_store.wal import Wal, WalConfig, open_wal
+from tallymark_store.wal import RecordKind, Wal, WalConfig, open_wal
+from tallymark_store.wal.format import parse_batch
 
+_STAND_IN_UIDS: Final = 1 << 62  # and those above it, which no metric has
 _ROWS: Final = 8_192  # that are Python objects at a time
 _ID_TYPES: Final[dict[str | None, Callable[[str], bytes | uuid.UUID | int]]] = {
     "bytes": bytes.fromhex,
@@ -90,7 +96,9 @@ class PartitionEvents:
     """The events of one partition from the offset `start` on.
 
     Attributes:
-        state: has the names and metrics as of the log's end.
+        state: has the names, erasures and metrics as of the log's end, and nothing else. The log may lack
+            records (`Replay`), which a ledger couldn't do without.
+        lost_metrics: by the uid that stands in for it, each metric whose definition was in such records.
         unreadable: ranges of offsets whose events the folder may lack.
     """
 
@@ -101,12 +109,9 @@ class PartitionEvents:
         checkpoints = store.at("checkpoints").at(folder(number))
         if (saved := checkpoint.load_manifest(checkpoints)) is not None:
             loader.restore(partition, checkpoints, saved, id_bytes=0)
-        columns = np.zeros(COLUMNS, dtype=np.int64)
-        while partition.judged.end < self._end:
-            if (record := wal.read(number, partition.judged.end)) is None:
-                raise UnavailableError(f"the log of partition {number} doesn't continue its checkpoint")
-            partition.judge_logged(*record, columns)
         self.state = partition.judged
+        self.lost_metrics: dict[int, str] = {}
+        self._read_definitions(wal, number)
         archived = (start, self._log.log_start)
         manifest = (start < archived[1] and manifests.load(self._archive)) or manifests.Manifest(number, "")
         files = [one for one in manifest.files if one.end_offset > start and one.start_offset < archived[1]]
@@ -119,6 +124,35 @@ class PartitionEvents:
                 for one in manifests.dropped_within(manifest.dropped, [archived])
             ),
         ]
+
+    def _read_definitions(self, wal: Wal, number: int) -> None:
+        state, offset, has_gap = self.state, self.state.end, False
+        while offset < self._end:
+            if (record := wal.read(number, offset)) is None:
+                raise UnavailableError(f"the log of partition {number} doesn't continue its checkpoint")
+            meta, body = record
+            has_gap |= meta.kind == RecordKind.EPOCH_START and not len(body)
+            if meta.kind == RecordKind.SCHEMA:
+                state.schemas.put(shared_record(body.tobytes()), offset)
+            elif meta.kind == RecordKind.NAMES:
+                change = decode_names(body.tobytes())
+                state.names.apply(change, offset)
+                state.erased = state.erased.plus(change.erased, offset) if change.erased else state.erased
+            elif meta.kind == RecordKind.EVENTS and has_gap:
+                self._add_lost_metrics(body, offset)
+            offset += meta.count
+
+    def _add_lost_metrics(self, body: ByteArray, offset: int) -> None:
+        """Define the unknown metrics of a record of events. An export needs only their codes."""
+        view, columns = parse_batch(body, 0, len(body)), np.zeros(COLUMNS, dtype=np.int64)
+        if (status := locate_payload(view.data, view.payload_base, view.payload_length, columns)) != OK:
+            raise explain(status, "logged payload")
+        codes = metric_codes(view.data, columns)
+        for code, slot in zip(codes, self.state.schemas.resolve_codes(codes), strict=True):
+            if slot < 0:
+                uid = _STAND_IN_UIDS + len(self.lost_metrics)
+                self.lost_metrics[uid] = code
+                self.state.schemas.put(MetricRecord(uid, 1, MetricSchema(code=code), UTC), offset)
 
     def rows(self) -> Iterator[Row]:
         """Yield the events in the order of their offsets."""

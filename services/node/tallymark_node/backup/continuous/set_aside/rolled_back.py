@@ -23,10 +23,12 @@ from tallymark_node.backup.continuous.replay import Replay, load_base
 from tallymark_node.backup.continuous.set_aside.export import Export
 from tallymark_node.backup.continuous.set_aside.fork import Fork
 from tallymark_node.backup.continuous.start import time_of
+from tallymark_node.backup.continuous.states import keys_at
 from tallymark_node.backup.new_cluster import NewCluster
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX, StoreRestorer
 from tallymark_node.config import Settings
 from tallymark_node.data_folder import RECOVERING, RESTORED_MOMENT, SET_ASIDE
+from tallymark_node.output import many
 from tallymark_protocol.errors import TallymarkError, UnavailableError
 from tallymark_runtime.coordinator.local import read_image
 from tallymark_runtime.disk import DiskError, RealDisk
@@ -95,12 +97,18 @@ async def _save(settings: Settings, chain: Chain, restored: Contents, last: Mome
     )
     with contextlib.closing(new.open_log(store, settings.wal_segment_bytes)) as wal:
         await wait_despite_cancel(asyncio.to_thread(restorer.restore, store, wal))
-        items = await Replay(chain, last.contents, wal, asyncio.to_thread).up_to(last.increment)
+        replay = Replay(chain, last.contents, wal, asyncio.to_thread, skips_damaged=True)
+        items = await replay.up_to(last.increment)
+        if replay.skipped:  # it may have skipped the increment with all keys
+            items, _ = await keys_at(chain, last)
         folder.mkdir(0o700, parents=True)
         export = Export(fork, items, RealDisk(folder), restored=() if image is None else image.items)
+        export.changes.update(f"{one}, so its events and changes aren't exported" for one in replay.skipped)
         await export.add_store(store, wal, {})
     if sentences := export.finish(folder, _ADVICE):
         RealDisk(folder).sync_dir()
+        if replay.skipped:
+            sentences.append(f"The export lacks the events of {many(len(replay.skipped), 'damaged object')}.")
     else:
         folder.rmdir()
     RealDisk(folder.parent).sync_dir()
