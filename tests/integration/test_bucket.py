@@ -3,11 +3,14 @@
 import asyncio
 import contextlib
 import datetime as dt
+import os
 import random
 import re
 import shutil
+import signal
 import time
 
+import aiohttp
 import pytest
 from bucket_load import Callers
 from deployed import ADMIN, Deployed
@@ -15,7 +18,7 @@ from ready_made import also_loaded
 from server import wait_until
 from tests.plugins.tiers import rest_for_release
 
-from tallymark import AsyncClient
+from tallymark import AsyncClient, MetricSchema
 from tallymark_bench.bucket.proxy import proxy
 from tallymark_bench.bucket.seaweed import bucket_url, seaweed
 
@@ -37,20 +40,29 @@ SETTINGS = {
 # Full backups are due often, so that kills hit them, and restores begin with checkpoints and archives.
 PROGRAM = """
 import runpy
-from tallymark_node.backup.continuous import full_backups
+from tallymark_node.backup.continuous import full_backups, questions
 full_backups.INCREMENTS_MAX = 20
+questions.ASK_S /= {hurry}
+questions.SILENCE_S /= {hurry}
 runpy.run_module("tallymark_node.main", run_name="__main__")
 """
 
 
 class Host(Deployed):
-    """A server with a bucket."""
+    """A server with a bucket. It waits for a silent server only one part in `hurry` of the usual time."""
+
+    hurry = 1
 
     def spawn(self):
         program = self.data.with_name("program.py")
-        program.write_text(PROGRAM)
+        program.write_text(PROGRAM.format(hurry=self.hurry))
         self.command = [self.command[0], str(program), "serve"]
         super().spawn()
+
+    async def ended(self):
+        """Wait for the end of the present life, and return its exit status."""
+        assert await wait_until(lambda: not self.alive), self.output()
+        return self.status
 
     async def wait_said(self, pattern):
         """Wait for a message of the present life, and return the pattern's group."""
@@ -184,3 +196,91 @@ async def test_overlapping_deployments_lose_nothing(new_host, callers, waits):
                     hosts.append(new)
         assert await callers.check(client) == []
     assert await hosts[-1].stop() == 0
+
+
+# What is wrong with a new instance: its definitions, or its settings.
+MISTAKES = [
+    ("[plans.pro", {}),
+    ("[plans.new]\nfeatures.nothing = { amount = 5 }", {}),
+    ('[metrics.tokens]\naggregation = "max"', {}),
+    ('[webhooks.own]\nurl = "https://example.com"\nsecret_env = "UNSET_SECRET"', {}),
+    ("", {"cluster_secret": "another secret, which is long enough"}),
+    ("", {"node_id": "other"}),
+    ("", {"api_outbox": "/dev/null/outbox"}),
+    ("", {"api_brand_logo": "missing.png"}),
+]
+# The message after which its host ends it. It takes the bucket between the second and the third.
+ENDS = [
+    (said, how)
+    for said in ("restoring from", "dry run", "restored the data", "backing up to", "leads partition", "")
+    for how in (signal.SIGKILL, signal.SIGTERM)
+]
+BACK_S_MAX = 120  # apart from the restore
+
+
+@contextlib.asynccontextmanager
+async def never_failing(host):
+    """Send events without retries during the block, and expect each to be stored."""
+    statuses, is_over = [], False
+
+    async def send():
+        while not (is_over and statuses):
+            event = {"account": "acme", "metric": "plain"}
+            statuses.append((await host.request("POST", "/v1/events", json=event))[0])
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(send())
+        yield
+        is_over = True
+    assert set(statuses) == {200}
+
+
+async def has_failed(host):
+    """Return whether a host's health check would restart its server."""
+    with contextlib.suppress(aiohttp.ClientError):
+        return (await host.request("GET", "/healthz"))[0] != 200
+    return True
+
+
+@pytest.mark.timeout(2_400)
+@pytest.mark.parametrize("hurry", rest_for_release([6, 1], 1), ids=["hurried", "in_real_time"])
+async def test_twenty_failed_deployments_lose_nothing(new_host, callers, monkeypatch, hurry):
+    """The host keeps its traffic on the old instance, and restarts that only if `/healthz` fails."""
+    monkeypatch.setattr(Host, "hurry", hurry)
+    old, rng, outages_s = new_host(waits=True), random.Random(1), []
+    await old.start()
+    async with old.client() as client:
+        await callers.define(client)
+        await client.metrics.create(MetricSchema(code="plain"))
+        async with callers.calling(client):
+            for first, second in rng.sample(MISTAKES + ENDS, 20):
+                await callers.wait_served()
+                new = new_host(waits=True)
+                if isinstance(second, dict):
+                    new.definitions.write_text(first)
+                    new.set(definitions=new.definitions, **second)
+                    async with never_failing(old):
+                        new.spawn()
+                        assert await new.ended() != 0
+                    continue
+                new.spawn()
+                await (new.wait_said(f"({first})") if first else new.wait_ready())
+                os.kill(new.pid, second)
+                await new.ended()
+                failed_s = time.perf_counter()
+                if (await old.request("POST", "/v1/events", json={"account": "acme", "metric": "plain"}))[
+                    0
+                ] == 200:
+                    continue
+                async with asyncio.timeout(BACK_S_MAX):
+                    while not await has_failed(old):  # noqa: ASYNC110
+                        await asyncio.sleep(0.5)
+                old.kill()
+                if rng.random() < 0.5:
+                    shutil.rmtree(old.data)
+                await old.start()
+                outages_s.append(round(time.perf_counter() - failed_s))
+        assert await callers.check(client) == []
+    print(f"{len(callers.told)} facts; the service was back after {outages_s} s")
+    assert len(outages_s) >= 8
+    assert await old.stop() == 0

@@ -23,6 +23,7 @@ from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.service import opened
 from tallymark_node.config import Settings
 from tallymark_node.main import cli
+from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.object_stores.targets import FolderTarget
 
@@ -72,7 +73,7 @@ async def upgrade(root: Path, case: str) -> None:
         own = Settings(
             data_dir=str(root / "upgraded"), backup_url=str(root / "bucket"), cluster_secret=SECRET
         )
-        async with opened(own, print):
+        async with opened(own, print, lambda *_: asyncio.sleep(0)):
             return
     server = Server(root / "upgraded", log=root / "log", environment=settings)
     await server.start()
@@ -104,6 +105,24 @@ async def refused(root: Path, unchanged: Path, data: Path, **others: object) -> 
     assert REFUSAL in await refusal(
         LAST, unchanged, "dev", "--port", 0, "--data-dir", data, settings=settings
     )
+
+
+@pytest.mark.parametrize("folder", ["old", "empty"])
+async def test_an_upgrade_that_is_refused_leaves_the_release_its_folder_and_bucket(
+    tmp_path: Path, folder: str
+) -> None:
+    settings = settings_of(tmp_path, backup_wait="true")
+    async with serving(LAST, tmp_path / "old", settings) as address, AsyncClient(address) as client:
+        await client.metrics.create(MetricSchema(code="units", agg_type=AggType.SUM))
+        assert (await client.ingest(Event(1, "units", 5))).ok
+    (tmp_path / "wrong.toml").write_text('[metrics.units]\naggregation = "max"\n')
+    before, options = contents(tmp_path / "bucket"), ["--apply", str(tmp_path / "wrong.toml")]
+    server = Server(tmp_path / folder, log=tmp_path / "log", environment=settings, options=options)
+    with pytest.raises(AssertionError, match=r"metrics\.units"):
+        await server.start()
+    assert contents(tmp_path / "bucket") == before
+    async with serving(LAST, tmp_path / "old", settings) as address, AsyncClient(address) as client:
+        assert (await client.query(1, "units", ALL_TIME)).total == 5
 
 
 async def test_the_release_changes_neither_the_upgraded_folder_nor_the_bucket(root: Path) -> None:

@@ -12,6 +12,7 @@ from tallymark_protocol.errors import InvalidRequestError
 RESTORING: Final = ".restoring"  # the folder in which a restore works, inside an existing data directory
 RECOVERED: Final = ".recovered"  # what a start has restored from its bucket, until that is moved up
 RECOVERING: Final = ".recovering"  # the folder in which a start restores from its bucket
+DRY_RUN: Final = f"{RECOVERING}/dry-run"  # has what the dry run of a start writes
 RESTORED_MOMENT: Final = "restored-moment.json"  # until a start has exported the bucket's later events
 BACKUP_LOCK: Final = ".backup.lock"  # locked by a server with `backup_url`, also while it waits
 SET_ASIDE: Final = "set-aside"  # has the data that the bucket's history lacks

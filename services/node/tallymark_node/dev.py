@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -19,22 +21,28 @@ from tallymark_api import instance as api
 from tallymark_framing.addresses import join_address, split_address
 from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
+from tallymark_node import dry_run
 from tallymark_node.backup.continuous.service import ContinuousBackup, opened
 from tallymark_node.config import ROLES, Settings
-from tallymark_node.data_folder import holds_store, outbox_folder, store_count, store_folder
+from tallymark_node.data_folder import DRY_RUN, holds_store, outbox_folder, store_count, store_folder
 from tallymark_node.dev_clock import do_due_work, open_clock
 from tallymark_node.grpc_endpoint import grpc_served
 from tallymark_node.monitor import Monitor, monitored
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import HOSTS_EVERYWHERE, follow_keys, new_secret, protected, warn_if_open
 from tallymark_node.roles import RoleStarter, api_config, lease_coordinator, open_coordinator, store_config
+from tallymark_node.served_partitions import wait_served
 from tallymark_node.store_names import with_stored_name
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_query import service as query
+from tallymark_runtime.cluster.backup_port import IN_DRY_RUN
 from tallymark_runtime.cluster.move_switch import FencedCoordinator, MoveCatalog
 from tallymark_runtime.coordinator import Coordinator, CoordinatorService, FileCoordinator
+from tallymark_runtime.coordinator.local import write_image
 from tallymark_runtime.coordinator.remote import RemoteCoordinator
-from tallymark_runtime.disk import RealDisk
+from tallymark_runtime.coordinator.state import Image
+from tallymark_runtime.disk import Disk, RealDisk
+from tallymark_runtime.network.listeners import inherited_address, is_inherited, listen
 from tallymark_runtime.system.clock import Clock, RealClock, SteadyClock
 from tallymark_runtime.system.loops import polling
 from tallymark_runtime.system.randomness import new_random
@@ -42,6 +50,17 @@ from tallymark_store import service as store
 
 _INNER = "127.0.0.1:0"  # where a role listens that only this machine needs to reach
 _SUSPENSION_NS_MAX = 86_400 * 10**9  # a clock that jumps further ahead is taken to be wrong
+
+# Gets the gateway's address, the coordinator, and where to report, once all partitions are served.
+Prepare = Callable[[str, Coordinator, Callable[[str], None]], Awaitable[None]]
+
+
+class Steps(NamedTuple):
+    """What a command adds to a start. A dry run runs these steps too, and reports nothing."""
+
+    # Gets the coordinator before the roles start, and after any restore from `backup_url`.
+    check: Callable[[Coordinator], Awaitable[None]] | None = None
+    prepare: Prepare | None = None
 
 
 class ProcessSlot(msgspec.Struct, frozen=True):
@@ -153,8 +172,8 @@ def _role_addresses(settings: Settings, offset: int) -> tuple[Settings, str]:
     port = settings.roles_port + offset
     host = split_address(settings.advertise)[0] if settings.advertise else settings.host
     told = join_address("127.0.0.1" if host in HOSTS_EVERYWHERE else host, port)
-    listen = join_address(settings.host, port)
-    return msgspec.structs.replace(settings, advertise=told, advertise_inside=listen), listen
+    inside = join_address(settings.host, port)
+    return msgspec.structs.replace(settings, advertise=told, advertise_inside=inside), inside
 
 
 @contextlib.asynccontextmanager
@@ -162,11 +181,11 @@ async def running(
     settings: Settings,
     report: Callable[[str], None] = lambda _: None,
     api_address: str = "",
-    check_folder: Callable[[], Awaitable[None]] | None = None,
+    steps: Steps = Steps(),  # noqa: B008
 ) -> AsyncIterator[Node]:
     """Start the coordinator and all roles; stop them at the end. `api_address` overrides the settings.
 
-    `check_folder` is awaited before the roles start, and after any restore from `backup_url`.
+    The caller runs `steps.prepare` itself.
 
     Raises:
         TallymarkError, OSError, DiskError: why a role can't start.
@@ -183,18 +202,59 @@ async def running(
         api_address or api_listen(settings, report),
     )
     async with contextlib.AsyncExitStack() as stack:
-        backup = await stack.enter_async_context(opened(settings, report)) if settings.backup_url else None
-        if check_folder is not None:
-            await check_folder()
+        backup = None
+        if settings.backup_url:
+            backup = await stack.enter_async_context(
+                opened(settings, report, partial(_dry_run, settings, steps))
+            )
         coordinator = open_coordinator(settings)
-        try:
-            settings = await with_stored_name(settings, coordinator)
-        except BaseException:
-            await coordinator.close()
-            raise
+        settings = await _checked(settings, coordinator, steps)
         yield await stack.enter_async_context(
             roles_running(settings, slot, coordinator, report, backup=backup)
         )
+
+
+async def _checked(settings: Settings, coordinator: Coordinator, steps: Steps) -> Settings:
+    """Return the settings with the node's stored name. Close the coordinator if it refuses the start."""
+    try:
+        if steps.check is not None:
+            await steps.check(coordinator)
+        return await with_stored_name(settings, coordinator)
+    except BaseException:
+        await coordinator.close()
+        raise
+
+
+async def _dry_run(settings: Settings, steps: Steps, copy: Disk, image: Image | None) -> None:
+    """Start and stop all roles on a copy of the data, where no caller finds them, and they send nothing.
+
+    Raises:
+        TallymarkError, OSError, DiskError: why the real start would fail.
+    """
+    await dry_run.check_places(settings)
+    folder = Path(settings.data_dir) / DRY_RUN
+    settings = dry_run.settings_in(folder, settings)
+    if image is not None:
+        write_image(folder / "coordinator", image)
+    coordinator = FileCoordinator(folder / "coordinator", RealClock())
+    settings = await _checked(settings, coordinator, steps)
+    slot = ProcessSlot(1, new_secret(), _INNER, _INNER)
+    async with roles_running(settings, slot, coordinator, lambda _: None, copy=copy) as node:
+        await wait_served(node.address)
+        if steps.prepare is not None:
+            await steps.prepare(node.address, coordinator, lambda _: None)
+    del node
+    gc.collect()  # the real start needs the memory
+
+
+async def gateway_socket(settings: Settings) -> tuple[socket.socket, str]:
+    """Listen for the gateway, and return its address too. `serve` takes a free port if its own is taken."""
+    try:
+        return await listen(join_address(settings.host, settings.port))
+    except OSError:
+        if not settings.is_production:
+            raise
+    return await listen(join_address(settings.host, 0))
 
 
 @contextlib.asynccontextmanager
@@ -206,6 +266,7 @@ async def roles_running(
     drained: Callable[[], Awaitable[None]] | None = None,
     *,
     backup: ContinuousBackup | None = None,
+    copy: Disk | None = None,
 ) -> AsyncIterator[Node]:
     """Start all roles; stop them at the end, the gateway first, and close the coordinator.
 
@@ -216,6 +277,7 @@ async def roles_running(
         report: takes sentences for the operator.
         drained: awaited at the end, between the stop of the gateway and the stop of the store.
         backup: copies the store and this process's own coordinator.
+        copy: makes this a dry run, in which that folder is the store's.
 
     Raises:
         TallymarkError, OSError, DiskError: why a role can't start.
@@ -255,7 +317,7 @@ async def roles_running(
                 monitor.readiness.starting(role)
         stores = await store.serve(
             store_config(alone, _INNER),
-            RealDisk(store_folder(Path(settings.data_dir), slot.number)),
+            copy or RealDisk(store_folder(Path(settings.data_dir), slot.number)),
             monitor.counted("store", fenced),
             clock,
             rng,
@@ -273,20 +335,25 @@ async def roles_running(
                 backup.copying(settings, stores.node.log_feed, coordinator, protection)
             )
             for_callers = for_callers._replace(backup=backup.port)
-            monitor.watch_backup(backup.port, lambda: backup.full_backups.upkeep.damage_count)
+            monitor.watch_backup(backup.port, backup.failure, lambda: backup.full_backups.upkeep.damage_count)
+        elif copy is not None:
+            for_callers = for_callers._replace(backup=IN_DRY_RUN)
         else:
             await monitor.watch_scheduled_backups(stack, coordinator)
         starter = RoleStarter(stack, monitor, clock, rng, for_callers, moving)
-        told, listen = _role_addresses(settings, slot.number)
-        queries = await starter.start_query(told, monitor.counted("query", fenced), listen)
+        told, address = _role_addresses(settings, slot.number)
+        queries = await starter.start_query(told, monitor.counted("query", fenced), address)
         alerting = None
         if slot.number == 1:
-            told, listen = _role_addresses(settings, 0)
-            alerting = await starter.start_alerts(told, monitor.counted("alerts", fenced), listen)
+            told, address = _role_addresses(settings, 0)
+            alerting = await starter.start_alerts(told, monitor.counted("alerts", fenced), address)
         if drained is not None:
             stack.push_async_callback(drained)
         counted = monitor.counted("ingest", fenced)
-        gateway = await starter.start_gateway(settings, counted, slot.gateway_listen)
+        address = slot.gateway_listen
+        if settings.is_production and copy is None and not is_inherited(address):
+            address = inherited_address((await gateway_socket(settings))[0].detach())
+        gateway = await starter.start_gateway(settings, counted, address)
         if alerting is not None:
             stack.push_async_callback(alerting.senders.finish)  # they write through the gateway
         outbox = settings.api_outbox or str(outbox_folder(Path(settings.data_dir)))

@@ -162,8 +162,9 @@ class Monitor:
 
             self.telemetry.add("api", partial(add_api, service))
 
-    def watch_backup(self, backup: BackupPort, damage_count: Callable[[], int]) -> None:
-        """Watch the continuous backup."""
+    def watch_backup(self, backup: BackupPort, failure: Check, damage_count: Callable[[], int]) -> None:
+        """Watch the continuous backup. `failure` says why only a restart helps."""
+        self.readiness.add_fatal("backup", failure)
         self.readiness.add("backup", lambda: backup.refusal)
         if self.telemetry is not None:
             from tallymark_node.backup_telemetry import add_continuous

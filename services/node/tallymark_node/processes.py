@@ -29,7 +29,7 @@ from tallymark_node.data_folder import (
     store_count,
     store_folder,
 )
-from tallymark_node.dev import ProcessSlot, api_listen, check_replication
+from tallymark_node.dev import ProcessSlot, api_listen, check_replication, gateway_socket
 from tallymark_node.moved_away import following_move
 from tallymark_node.protection import follow_keys, new_secret, protected
 from tallymark_node.roles import LEASE_TTL_S, open_coordinator
@@ -137,7 +137,7 @@ async def running(
             partition_count=await _partition_count(settings, count, coordinator, report),
         )
         stack.push_async_callback(server.close, deadline_s=0)
-        gateway, address = await listen(join_address(settings.host, settings.port))
+        gateway, address = await gateway_socket(settings)
         stack.enter_context(gateway)
         api = stack.enter_context((await listen(api_address or api_listen(settings, report)))[0])
         _mark_restored(Path(settings.data_dir), count)

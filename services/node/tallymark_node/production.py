@@ -3,17 +3,19 @@
 The start has these steps. Only health checks are answered before the last step.
 
 1. The public port opens.
-2. The data folder is restored from `backup_url` if it is empty, checked, and marked as requiring keys.
-3. The roles start on loopback, and recover.
-4. The caller of `running` applies definitions.
-5. The API takes the public port over.
+2. The data folder is restored from `backup_url` if it is empty. Steps 3 to 5 then have a dry run on a copy,
+   before the server takes the bucket.
+3. The folder is checked, and marked as requiring keys.
+4. The roles start on loopback, and recover.
+5. The caller of `running` applies definitions.
+6. The API takes the public port over.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -55,14 +57,12 @@ class Production(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def running(
-    settings: Settings, prepare: Callable[[str, Coordinator], Awaitable[None]] | None = None
-) -> AsyncIterator[Production]:
+async def running(settings: Settings, prepare: dev.Prepare | None = None) -> AsyncIterator[Production]:
     """Start the server; stop it at the end.
 
     Args:
         settings: `host` and `api_port` name the public port.
-        prepare: gets the gateway's address and the coordinator, before the API takes requests.
+        prepare: runs before the API takes requests.
 
     Raises:
         TallymarkError, OSError, DiskError: why the server can't start.
@@ -88,15 +88,19 @@ async def running(
         settings = msgspec.structs.replace(settings, port=_gateway_port(settings))
         server: dev.Node | processes.Server
         if count > 1:
-            await close_folder()
+            coordinator = open_coordinator(settings)
+            try:
+                await close_folder(coordinator)
+            finally:
+                await coordinator.close()
             server = await stack.enter_async_context(processes.running(settings, count, report, port.share()))
         else:
             server = await stack.enter_async_context(
-                dev.running(settings, report, port.share(), close_folder)
+                dev.running(settings, report, port.share(), dev.Steps(close_folder, prepare))
             )
         await wait_served(server.address)
         if prepare is not None:
-            await prepare(server.address, server.coordinator)
+            await prepare(server.address, server.coordinator, report)
         await port.leave()
         server.open_api()
         yield Production(
@@ -144,38 +148,34 @@ def _check_enclosed_data(data_dir: Path) -> None:
 
 
 def _gateway_port(settings: Settings) -> int:
-    """Return the port at which commands on this machine look for a gateway, or 0 if that port is taken."""
+    """Return the port at which commands on this machine look for a gateway, or 0 if it isn't wanted."""
     is_wanted = settings.api_port or settings.is_set("port")
     is_public = settings.port == settings.api_port
-    return settings.port if is_wanted and not is_public and dev.is_free(_LOOPBACK, settings.port) else 0
+    return settings.port if is_wanted and not is_public else 0
 
 
-async def _close_folder(settings: Settings, *, has_admin_key: bool) -> None:
+async def _close_folder(settings: Settings, coordinator: Coordinator, *, has_admin_key: bool) -> None:
     """Record that keys are required, so that `tallymark dev` and restored backups require them too.
 
     Raises InvalidRequestError for data that has a test clock, or that nobody could use.
     """
-    coordinator = open_coordinator(settings)
-    try:
-        if await read_clock(coordinator) is not None:
-            raise InvalidRequestError(
-                f"{_NO_TEST_CLOCK}the data in {settings.data_dir} has one. Choose a new folder, or serve "
-                "this folder with `tallymark dev`"
+    if await read_clock(coordinator) is not None:
+        raise InvalidRequestError(
+            f"{_NO_TEST_CLOCK}the data in {settings.data_dir} has one. Choose a new folder, or serve "
+            "this folder with `tallymark dev`"
+        )
+    now_ns = RealClock().now_ns()
+    stored = [decode_value(KeyRecord, item) for item in (await coordinator.range(KEYS)).items]
+    keys = [key for key in stored if key.is_valid(now_ns)]
+    if not has_admin_key and not keys:
+        raise InvalidRequestError(_NO_KEY.format(settings.data_dir))
+    if not has_admin_key and not any(key.administers(now_ns) for key in keys):
+        _log.warning("no valid key may create or revoke keys: set TALLYMARK_ADMIN_KEY")
+    switch = await coordinator.get(REQUIRED)
+    if switch is None or not decode_value(Required, switch).required:
+        await coordinator.put(REQUIRED, msgspec.msgpack.encode(Required(True)))
+        if keys:
+            _log.warning(
+                "this data was served without requiring keys, so revoke any key that you don't know: %s",
+                ", ".join(key.name for key in keys),
             )
-        now_ns = RealClock().now_ns()
-        stored = [decode_value(KeyRecord, item) for item in (await coordinator.range(KEYS)).items]
-        keys = [key for key in stored if key.is_valid(now_ns)]
-        if not has_admin_key and not keys:
-            raise InvalidRequestError(_NO_KEY.format(settings.data_dir))
-        if not has_admin_key and not any(key.administers(now_ns) for key in keys):
-            _log.warning("no valid key may create or revoke keys: set TALLYMARK_ADMIN_KEY")
-        switch = await coordinator.get(REQUIRED)
-        if switch is None or not decode_value(Required, switch).required:
-            await coordinator.put(REQUIRED, msgspec.msgpack.encode(Required(True)))
-            if keys:
-                _log.warning(
-                    "this data was served without requiring keys, so revoke any key that you don't know: %s",
-                    ", ".join(key.name for key in keys),
-                )
-    finally:
-        await coordinator.close()

@@ -117,6 +117,10 @@ class Protection:
             for_nodes, self._server(asks=True), self.admission
         )
 
+    def drop_guards(self) -> None:
+        """Forget the guards. The loop keeps `identity`, through which they would keep all roles in memory."""
+        self._accesses.clear()
+
     def admin_keys(self) -> list[str]:
         """Return the keys that may do everything without being stored."""
         admins = [self._admin_key] if self._admin_key else []
@@ -198,6 +202,7 @@ async def protected(settings: Settings, own_secret: str = "") -> AsyncIterator[P
         yield protection
     finally:
         await stop_tasks(task)
+        protection.drop_guards()
 
 
 async def follow_keys(settings: Settings, coordinator: Coordinator, clock: Clock) -> KeyCatalog:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import random
 import re
 from collections import Counter
@@ -84,6 +85,7 @@ class Bucket:
             return False
         self.on_write(server, name, data)
         self.target.objects[name] = data
+        self.rotten.pop(name, None)
         if found := _INCREMENT.fullmatch(name):
             number = reduce(lambda high, low: high * increments.PER_FOLDER + int(low), found.groups(), 0)
             increment = increments.decode(data, number)
@@ -105,6 +107,14 @@ class Bucket:
         for version in self.kept_versions():
             version.objects.pop(name, None)
 
+    @contextlib.contextmanager
+    def without(self, name: str) -> Iterator[None]:
+        """Lose an object. The versions up to the block's end keep it, so that they can be checked."""
+        self.rotten = {name: self.target.objects.pop(name)}
+        self.deleted.add(name)
+        yield
+        self.rotten = {}
+
     def kept_versions(self) -> list[Version]:
         """Return the versions that must still be restorable."""
         oldest_ns = EPOCH_NS + self.world.now_ns - self.keep_ns + CLOCK_ERROR_NS
@@ -118,10 +128,12 @@ class Line:
     Attributes:
         trouble: may be replaced at any time.
         troubled_ns: when the last request that had trouble ends.
+        requests: how many it has sent.
     """
 
     def __init__(self, bucket: Bucket, server: Any, rng: random.Random, delay_ns_max: int) -> None:
         self.trouble = HEALTHY
+        self.requests = 0
         self.troubled_ns = -(10**18)
         self.round_trip_ns_max = 2 * delay_ns_max
         self._bucket = bucket
@@ -161,6 +173,7 @@ class Line:
         return self._request(lambda: self._bucket.put(self._server, name, data, if_absent=if_absent))
 
     def _request(self, effect: Callable[[], Any]) -> Any:
+        self.requests += 1
         (fate,) = self._rng.choices((*Trouble._fields, ""), (*self.trouble, 1 - sum(self.trouble)))
         outcome = self._server.threads.block(lambda wake: self._send(effect, wake, fate))
         if isinstance(outcome, OSError):

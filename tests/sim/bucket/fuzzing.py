@@ -114,6 +114,7 @@ class Fuzzer:
             rng=random.Random(seed),
             offload=_at_once,
             report=report,
+            dry_run=lambda *_: asyncio.sleep(0),
         )
         try:
             asyncio.run(starting.run())

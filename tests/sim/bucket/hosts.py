@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..world.loop import SimulationError
+from ..world.loop import SECOND, SimulationError
 from .bucket import HEALTHY, TROUBLES
 from .callers import Application
+from .deployments import Deployment, needed_objects
 from .servers import Server, Variables, Volume
 
 NAMES = ("a", "b")
@@ -21,6 +22,8 @@ EPISODES = (
     "old_snapshot",
     "wrong_secret",
     "two_starts",
+    "failed_deployment",
+    "lost_object",
     "anything",
 )
 _STARTS_MAX = 5  # of a recovery; the late claim of a dead server can spoil a start
@@ -173,6 +176,39 @@ class Hosts:
         self._pause(4)
         if self._rng.random() < 0.3:
             self.start_roughly(server.name, server.volume)  # its host restarts it
+
+    def failed_deployment(self, server: Server) -> None:
+        server = self._alone(server, waits=True)
+        fate = self._rng.choice(self._run.options.fates)
+        self._run.trace("host", "deploys, with the fate %s", fate)
+        getattr(Deployment(self._run, server, self._other(server), self._rng), fate)()
+        self._run.counts["failed_deployments"] += 1
+
+    def lost_object(self, server: Server) -> None:
+        """Stop a server whose bucket has lost an object."""
+        server, bucket = self._alone(server), self._run.bucket
+        with bucket.without(
+            self._rng.choice(needed_objects(bucket.target.objects, bucket.versions[-1].increment)[:-1])
+        ):
+            server.stop()
+            self._run.wait(20, lambda: not server.is_up)
+        if not server.has_stopped:
+            raise SimulationError(f"BUCKET-11: {server} doesn't store an object again: {server.reports[-1:]}")
+
+    def _alone(self, server: Server, *, waits: bool = False) -> Server:
+        """Return a healthy server that has the bucket. No other server runs, and no request is late."""
+        run = self._run
+        while True:
+            if self._other(server) in self.servers:
+                self._kill(self.servers[self._other(server)])
+            if (waits and not server.variables.waits) or run.laws.is_owner_asked_to_stop:
+                server = self.start(server.name, server.volume, **{"waits": True} if waits else {})
+                self._wait_for_start(server)
+            troubled_ns = max(run.bucket.last_arrival_ns, server.line.troubled_ns)
+            run.wait(max(troubled_ns - run.world.now_ns, 0) / SECOND + 3)
+            if server is (server := self.recover()) and not run.laws.is_owner_asked_to_stop:
+                run.wait(60, lambda: not server.backup.port.refusal and not server.backup.copier.has_gap)  # noqa: B023
+                return server
 
     def sleeper(self, server: Server) -> None:
         """Replace a server that is paused or cut off, and let it come back, perhaps after an expiry."""

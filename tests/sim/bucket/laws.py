@@ -1,4 +1,4 @@
-"""BUCKET-1 to BUCKET-7, judged by what callers and the operator were told, and by who wrote to the bucket.
+"""The laws BUCKET-*, judged by what callers and the operator were told, and by who wrote to the bucket.
 
 An answer becomes a promise when a law says that the bucket has its change. Every later restore must have it.
 """
@@ -14,6 +14,7 @@ from tallymark_runtime.auth.access import SECRETS
 
 from ..world.loop import MILLISECOND, SECOND, SimulationError
 from .changes import Change
+from .deployments import needed_objects
 from .servers import SECRET, Server
 
 _UPLOAD_REQUESTS = 8  # in a row: the parts and the increment under way, and those of the next increment
@@ -183,6 +184,15 @@ class Laws:
     def on_stopped(self, server: Server) -> None:
         self._run.counts["clean_stops"] += 1
         self._promise(server.volume.told, "BUCKET-1")
+        objects, newest = self._run.bucket.target.objects, self._run.bucket.versions[-1].increment
+        if server is self.owner and (missing := set(needed_objects(objects, newest)) - objects.keys()):
+            self._fail(
+                f"BUCKET-11: {server} has stopped without an error, but the bucket lacks {min(missing)}"
+            )
+
+    def on_set_aside(self, server: Server) -> None:
+        if not server.variables.replaces:  # no operator has accepted a loss
+            self._promise(server.volume.told, "BUCKET-10")
 
     # ------------------------------------------------------------ restores
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from tallymark_alerts.senders.runs.dispatch import Dispatch
-from tallymark_node.backup.continuous import copier, expiry, increments, start
+from tallymark_node.backup.continuous import copier, expiry, increments, questions, start
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.copier import Copier
 from tallymark_node.backup.continuous.folder_mark import FolderMark
 from tallymark_node.backup.continuous.increments import Increment
+from tallymark_node.backup.continuous.upkeep import Upkeep
 from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.recovery import encryption
 from tallymark_store.replicas.log_feed import LogFeed
@@ -91,6 +93,28 @@ def _restore_deleted_keys() -> list[Patch]:
     return [(Increment, "apply_keys", apply_keys)]
 
 
+async def _nothing(*_: Any) -> None:
+    pass
+
+
+async def _for_ever(*_: Any) -> None:
+    await asyncio.Event().wait()
+
+
+def _answer_only_once_serving() -> list[Patch]:
+    real = questions.Answerer._answer
+
+    async def answer(self: questions.Answerer, writer: Any) -> None:
+        if writer.newest.number != writer.newest.claim:
+            await real(self, writer)
+
+    return [(questions.Answerer, "_answer", answer)]
+
+
+def _deploys(*fates: str, **others: Any) -> Options:
+    return _runs("failed_deployment", "always", fates=fates, **others)
+
+
 def _runs(episode: str, waits: Any, **others: Any) -> Options:
     usual = {"count": 1, "gaps": False, "expiry": False, "sender": False, "pause_s": 0.2, "restores": 0}
     return Options(episodes=(episode,), waits=waits, **usual | others)
@@ -156,4 +180,31 @@ ALL = [
     ),
     Mutation("expire_kept_moments", "BUCKET-6", _runs("trouble", "never", expiry=True), _expire_kept_moments),
     Mutation("restore_deleted_keys", "BUCKET-7", _runs("trouble", "never"), _restore_deleted_keys),
+    Mutation(
+        "claim_without_a_dry_run",
+        "BUCKET-9",
+        _deploys("mistake"),
+        lambda: [(start.Start, "_dry_run_on", _nothing)],
+    ),
+    Mutation(
+        "take_over_without_a_file",
+        "BUCKET-9",
+        _deploys("lacking", count=2, gaps=True, parts=True),
+        lambda: [(start.Start, "_wait_stored_again", _nothing)],
+    ),
+    Mutation(
+        "wait_for_a_dead_successor",
+        "BUCKET-10",
+        _deploys("at_the_claim"),
+        lambda: [(questions, "wait_silent", _for_ever)],
+    ),
+    Mutation(
+        "answer_only_once_serving", "BUCKET-10", _deploys("slow", pause_s=2.0), _answer_only_once_serving
+    ),
+    Mutation(
+        "stop_without_a_look",
+        "BUCKET-11",
+        _runs("lost_object", "never"),
+        lambda: [(Upkeep, "check_complete", _nothing)],
+    ),
 ]

@@ -7,6 +7,7 @@ import contextlib
 import copy
 import random
 import re
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -14,17 +15,18 @@ import msgspec
 
 from tallymark_framing.local_connections import reachable_locally
 from tallymark_ingest import server as ingest
-from tallymark_node.backup.continuous import start
+from tallymark_node.backup.continuous import questions, start
 from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.folder_history import cluster_in
 from tallymark_node.backup.continuous.service import ContinuousBackup
 from tallymark_node.config import Settings
-from tallymark_protocol.errors import TallymarkError
+from tallymark_protocol.errors import InvalidRequestError, TallymarkError
 from tallymark_query import service as query
 from tallymark_runtime.auth.access import Guard
-from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value
 from tallymark_runtime.coordinator import MemoryCoordinator
 from tallymark_runtime.coordinator.state import CoordinatorState, Image
-from tallymark_runtime.disk import DiskError, MemoryDisk
+from tallymark_runtime.disk import Disk, DiskError, MemoryDisk
+from tallymark_runtime.system.tasks import stop_tasks
 
 from ..calls.roles import PORT, ServedStore
 from ..world.clock import SimClock
@@ -69,22 +71,24 @@ class Variables(NamedTuple):
     waits: bool = False
     replaces: str = ""
     secret: str = SECRET
+    has_mistake: bool = False  # which only the running roles find, as one in a definitions file
+    recovery_s: float = 0  # between the claim and the start of the store
 
 
 class Directory:
     """A volume as a `start.Directory`."""
 
-    def __init__(self, volume: Volume, gate: Gate) -> None:
+    def __init__(self, volume: Volume, gate: Gate, on_set_aside: Callable[[], None] = lambda: None) -> None:
+        self._on_set_aside = on_set_aside
         self.is_restoring = self.has_set_aside = False
         self._volume = volume
         self._gate = gate
 
     def has_data(self) -> bool:
-        return self.cluster() is not None or bool(self._volume.disk.at("wal").list())
+        return cluster_in(self.image()) is not None or bool(self._volume.disk.at("wal").list())
 
-    def cluster(self) -> Cluster | None:
-        items = self._volume.image.items if self._volume.image else ()
-        return next((decode_value(Cluster, item) for item in items if item.key == CLUSTER), None)
+    def image(self) -> Image | None:
+        return self._volume.image
 
     def store(self) -> SimDisk:
         return SimDisk(self._volume.disk, self._gate)
@@ -93,6 +97,9 @@ class Directory:
         self.is_restoring = True
         self._work = MemoryDisk()
         return SimDisk(self._work, self._gate)
+
+    def scratch(self) -> contextlib.AbstractContextManager[SimDisk]:
+        return contextlib.nullcontext(SimDisk(MemoryDisk(), self._gate))
 
     def publish(self, image: Image) -> None:
         assert not self.has_data(), "BUCKET-4: a restore overwrites data that wasn't set aside"
@@ -103,7 +110,11 @@ class Directory:
     async def set_aside(self, *_: Any) -> None:
         self._gate.pass_change()
         self.has_set_aside = True
+        self._on_set_aside()
         self._volume.clear()
+
+    def discard_aside(self) -> None:
+        self._gate.pass_change()
 
 
 class _Coordinator(MemoryCoordinator):
@@ -161,7 +172,7 @@ class Server(ServedStore):
         self.on_serving = self.on_stopped = lambda _: None
         self.start()
         self.threads = self.loop
-        self.directory = Directory(volume, self.gate)
+        self.directory = Directory(volume, self.gate, lambda: run.laws.on_set_aside(self))
         self._local = contextlib.ExitStack()
         self._local.enter_context(reachable_locally(self.loop))
 
@@ -209,16 +220,20 @@ class Server(ServedStore):
         self._local.close()
 
     async def _start_roles(self, stack: contextlib.AsyncExitStack) -> None:
-        rng, clock, (waits, replaces, secret) = self._rng, self.clock, self.variables
+        rng, clock, (waits, replaces, secret, _, recovery_s) = self._rng, self.clock, self.variables
         protection = SimpleNamespace(secrets=lambda: [secret])
-        writer = await start.Start(
+        starting = start.Start(
             Chain(self.line, asyncio.to_thread),
             self.directory,
             start.Options(waits, replaces, protection.secrets, self.config.wal.segment_bytes),
             rng=rng,
             offload=self._on_disk,
             report=self._report,
-        ).run()
+            dry_run=self._dry_run,
+        )
+        stack.push_async_callback(stop_tasks, asyncio.create_task(self._answer(starting)))
+        writer = await starting.run()
+        await asyncio.sleep(recovery_s)
         self.disk = self.volume.disk
         backup = self.backup = ContinuousBackup(writer, self._on_disk, clock=clock, rng=rng)
         coordinator = _Coordinator(self)
@@ -237,6 +252,25 @@ class Server(ServedStore):
         config = ingest.ServerConfig(**common, listen=self.address, query=[queries.address])
         stack.push_async_callback((await ingest.serve(config, coordinator, clock, rng, guard)).close)
         stack.callback(backup.copier.begin_stop)
+        self._apply_definitions()
+
+    def _apply_definitions(self) -> None:
+        if self.variables.has_mistake:
+            raise InvalidRequestError("the definitions file has a mistake")
+
+    async def _dry_run(self, copy: Disk, _: Image | None) -> None:
+        """Stand in for a start on the copy, which changes it."""
+        for name in copy.at("wal").list():
+            with contextlib.closing(copy.at("wal").open(name)) as file:
+                file.write_sync(0, [b"tried"])
+        await asyncio.sleep(self._rng.random() / 2)
+        self._apply_definitions()
+
+    async def _answer(self, starting: start.Start) -> None:
+        answerer = questions.Answerer(Chain(self.line, asyncio.to_thread), lambda: starting.writer)
+        while True:
+            await asyncio.sleep(questions.ASK_S)
+            await answerer.look()
 
     async def _on_disk(self, call: Any, *args: Any, **options: Any) -> Any:
         def slowly() -> Any:

@@ -30,6 +30,7 @@ from . import upkeep
 from .bucket import Bucket, Version
 from .callers import Application
 from .changes import Change, Changes, define
+from .deployments import FATES
 from .hosts import EPISODES, NAMES, Hosts
 from .laws import Laws
 from .senders import Endpoint
@@ -46,6 +47,7 @@ class Options(BaseOptions, kw_only=True):
 
     count: int = 5  # of episodes
     episodes: tuple[str, ...] = EPISODES
+    fates: tuple[str, ...] = FATES  # of the new instance in the episode `failed_deployment`
     waits: Literal["always", "never", "sometimes"] | None = None  # which starts have `backup_wait`
     gaps: bool | None = None  # whether the log is dropped early, and kept for the bucket only briefly
     parts: bool | None = (

@@ -1,4 +1,4 @@
-"""Single servers that share a bucket keep BUCKET-1 to BUCKET-7, and a start survives any bytes in it."""
+"""Single servers that share a bucket keep the laws BUCKET-*, and a start survives any bytes in it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pytest
 
 from ..mutation import Mutation, check_caught
 from ..seeds import check_reproducible, further_batches
+from .deployments import FATES
 from .fuzzing import Fuzzer
 from .mutations import ALL
 from .simulation import PROFILE, Options
@@ -21,6 +22,13 @@ def test_sim_a_short_history_with_a_bucket() -> None:
 def test_sim_bucket(seeds: range) -> None:
     """No seed breaks a rule."""
     assert PROFILE.check(seeds).keys() >= {"takeovers", "overlaps", "refused", "parts"}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fate", FATES)
+def test_sim_the_service_survives_a_failed_deployment(fate: str) -> None:
+    options = Options(count=3, episodes=("failed_deployment",), fates=(fate,), pause_s=0.5, restores=1)
+    assert PROFILE.check(range(3), options)["failed_deployments"] == 9
 
 
 @pytest.mark.long

@@ -22,6 +22,11 @@ class BackupPort:
     has_ended = False
 
     @property
+    def may_send(self) -> bool:
+        """Whether senders, webhooks and the following of Stripe may run."""
+        return not self.refusal
+
+    @property
     def overdue_s(self) -> float:
         """For how long the bucket should have had a change that it lacks; 0 if there is no such change."""
         return 0.0
@@ -56,5 +61,14 @@ class BackupPort:
         return _ALWAYS
 
 
+class _InDryRun(BackupPort):
+    """Stands for the dry run of a start, on a copy of the data (ADR 84)."""
+
+    @property
+    def may_send(self) -> bool:
+        return False
+
+
 _ALWAYS: Final = contextlib.nullcontext()
 NO_BACKUP: Final = BackupPort()
+IN_DRY_RUN: Final = _InDryRun()

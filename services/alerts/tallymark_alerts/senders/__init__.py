@@ -207,9 +207,7 @@ class Senders:
 
     def _own_item(self, sender_id: str) -> KeyValue | None:
         """Return a sender's stored record; None if it was deleted, or this instance must not run it."""
-        is_own = (
-            sender_id in self._senders.records and self._falls_here(sender_id) and not self._backup.refusal
-        )
+        is_own = sender_id in self._senders.records and self._falls_here(sender_id) and self._backup.may_send
         return self._senders.item(sender_key(sender_id)) if is_own else None
 
     async def _end(self, sender_ids: Sequence[str]) -> None:

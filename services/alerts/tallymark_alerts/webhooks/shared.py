@@ -46,7 +46,7 @@ class Shared(msgspec.Struct, kw_only=True):
     @property
     def may_deliver(self) -> bool:
         """Whether this instance may deliver, because no other instance or server can own its webhooks."""
-        return self.lease.is_valid and not self.backup.refusal
+        return self.lease.is_valid and self.backup.may_send
 
     @property
     def connections(self) -> int:

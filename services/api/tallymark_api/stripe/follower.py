@@ -137,7 +137,7 @@ class StripeFollower:
             await self._signals.start()
         while True:
             try:
-                if not self._backup.refusal:
+                if self._backup.may_send:
                     async with self._backup.serving():
                         if await self._coordinator.get(records.OWNER) is None:
                             await self._own(client)

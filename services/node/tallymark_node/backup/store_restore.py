@@ -61,6 +61,7 @@ class StoreRestorer:
         digests: the digest of each restored partition for which the backup has a digest.
         lacking: the files that the folder lacks. A partition that lacks a file of its checkpoint has no entry
             in `digests`.
+        damaged_objects: those that it has gone on without.
     """
 
     def __init__(
@@ -81,6 +82,7 @@ class StoreRestorer:
         self._progress = progress
         self.digests: dict[int, str] = {}
         self.lacking = backup.lacking
+        self.damaged_objects: set[str] = set()
 
     def restore(self, disk: Disk, wal: Wal) -> None:
         """Fill a store's folder and its empty log. Raises RemoteProtocolError, DiskError, OSError."""
@@ -145,6 +147,7 @@ class StoreRestorer:
                 if not self._skips_damaged:
                     raise DamagedFileObjectError(error.message, details=error.details) from error
                 disk.remove(item.name)
+                self.damaged_objects.add(item.object)
                 self.lacking.append(DamagedFile(number, item.name, kind, error.message))
 
     def _copy(self, disk: Disk, item: BackupObject) -> DamagedObjectError | None:

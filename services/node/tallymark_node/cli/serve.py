@@ -244,19 +244,20 @@ async def _dev(settings: Settings, data_dir: Path, file: DefinitionsFile | None,
     from tallymark_node.served_partitions import wait_served
     from tallymark_runtime.system.process import settle
 
+    apply = partial(_apply, settings, file)
     if settings.processes or store_count(data_dir) > 1:
         from tallymark_node import processes
 
         if (count := processes.process_count(settings)) > 1:
             async with processes.running(settings, count, print_progress) as server:
                 await wait_served(server.address)
-                await _apply(settings, server.address, file)
+                await apply(server.address, server.coordinator, print_progress)
                 click.echo(f"ready {server.addresses} data={data_dir}")
                 _end_once_moved(server.moving, print_progress)
                 return await until(stop, server.failed)
-    async with node_module.running(settings, print_progress) as node:
+    async with node_module.running(settings, print_progress, steps=node_module.Steps(prepare=apply)) as node:
         await wait_served(node.address)
-        await _apply(settings, node.address, file)
+        await apply(node.address, node.coordinator, print_progress)
         settle()
         click.echo(f"ready {node.addresses(settings)} data={data_dir}")
         _end_once_moved(node.moving, print_progress)
@@ -268,7 +269,7 @@ async def _serve(settings: Settings, file: DefinitionsFile | None, stop: asyncio
     from tallymark_node.cli.definitions.deployed import apply_once
     from tallymark_runtime.system.process import settle
 
-    prepare = None if file is None else partial(apply_once, file, production.report)
+    prepare = None if file is None else partial(apply_once, file)
     data_dir = await asyncio.to_thread(Path(settings.data_dir).resolve)
     async with production.running(settings, prepare) as (url, server):
         settle()
@@ -277,7 +278,9 @@ async def _serve(settings: Settings, file: DefinitionsFile | None, stop: asyncio
         return await until(stop, server.failed, logging.getLogger(__name__).error, server.ending)
 
 
-async def _apply(settings: Settings, address: str, file: DefinitionsFile | None) -> None:
+async def _apply(
+    settings: Settings, file: DefinitionsFile | None, address: str, _: object, report: Callable[[str], None]
+) -> None:
     """Apply a definitions file to the server that this process has started, with the admin key."""
     from tallymark import AsyncClient, internal
     from tallymark_framing.addresses import join_address, split_address
@@ -291,7 +294,7 @@ async def _apply(settings: Settings, address: str, file: DefinitionsFile | None)
     async with internal.without_amount_warnings(
         AsyncClient([own], key=settings.admin_key or None, tls=tls)
     ) as client:
-        await apply_at_start(client, file, print_progress)
+        await apply_at_start(client, file, report)
 
 
 async def _role(role: str, settings: Settings, stop: asyncio.Event) -> int:

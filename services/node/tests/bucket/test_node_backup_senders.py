@@ -67,7 +67,7 @@ async def test_a_disk_that_dies_during_a_report_changes_no_total(tmp_path, bucke
     line = Line(bucket)
     endpoint.on_report = lambda: setattr(line, "is_cut", True)
     with monkeypatch.context() as patch, contextlib.suppress(UnavailableError):
-        patch.setattr(service, "_FINISH_S", 0.0)
+        patch.setattr(service, "_STOP_S", 0.0)
         async with served(tmp_path / "old", line, **SENDING) as old:
             await make_sender(old, endpoint)
             await use(old, 10)

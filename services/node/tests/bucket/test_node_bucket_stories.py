@@ -390,8 +390,8 @@ async def test_overlapping_deployments_share_one_cap(host, tmp_path):
             assert (await http(old, "/v1/take", {"account": "acme", "metric": "calls", "value": 1}))[0] == 503
             assert await allowed(new, range(30, 70)) == 20
             assert await allowed(new, range(30)) == 30  # retries
-    assert "old copy" in await refusal(tmp_path / "disk-0", host.bucket, backup_wait=True)
-    async with host.until_disk_dies() as server:
+    assert "old copy" in await refusal(tmp_path / "disk-0", host.bucket)
+    async with served(tmp_path / "disk-0", host.bucket, backup_wait=True) as server:
         assert (await server.total(), await allowed(server, [99])) == (50, 0)
 
 

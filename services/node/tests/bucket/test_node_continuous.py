@@ -11,7 +11,14 @@ import pytest
 
 from tallymark import AsyncClient, DeliveryMode, Event, MetricSchema, TallymarkError, UnavailableError
 from tallymark_node import container
-from tallymark_node.backup.continuous import claims, copier, full_backups, increments, service, start
+from tallymark_node.backup.continuous import (
+    claims,
+    copier,
+    full_backups,
+    increments,
+    service,
+    start,
+)
 from tallymark_runtime.object_stores.targets import MemoryTarget
 
 from .backed_up_servers import ADMIN, SECRET, Line, Served, served, settings_of, until
@@ -25,7 +32,6 @@ def _quick(monkeypatch):
     monkeypatch.setattr(copier, "WAITING_LOOK_S", 0.02)
     monkeypatch.setattr(copier, "_TICK_S", 0.02)
     monkeypatch.setattr(start, "POLL_S", 0.02)
-    monkeypatch.setattr(claims, "ABANDONED_S", 0.02)
 
 
 @pytest.fixture
@@ -41,7 +47,7 @@ async def cut_off(folder, bucket, **settings):
         async with served(folder, line, **settings) as server:
             yield server, line
             line.is_cut = True
-            patch.setattr(service, "_FINISH_S", 0.05)
+            patch.setattr(service, "_STOP_S", 0.05)
             patch.setattr(copier, "STALE_S", 0.05)
 
 
@@ -206,22 +212,6 @@ async def test_a_full_backup_during_a_takeover_costs_no_second_download(
         monkeypatch.setattr(claims.Writer, "claim", claim)
         assert await total_at(tmp_path / "b", bucket) == 12
     assert caplog.text.count("restoring from") == 1
-
-
-@pytest.mark.long
-async def test_a_replaced_waiting_server_stays_until_its_successor_has_gone(tmp_path, bucket):
-    async with cut_off(tmp_path / "a", bucket, backup_wait=True) as (old, _):
-        await old.add(5)
-        async with served(tmp_path / "b", bucket, backup_wait=True) as new:
-            await until(old.copier.ended.is_set)
-            await new.add(7)
-            with pytest.raises(TallymarkError):
-                async with AsyncClient([old.node.address], key=ADMIN, timeout=0.5) as client:
-                    await old._replace(client=client).total()
-            assert not old.node.backup.ending.is_set()
-        await until(old.node.backup.ending.is_set)
-    assert "has replaced" in await refusal(tmp_path / "a", bucket, backup_wait=True)
-    assert await total_at(tmp_path / "c", bucket) == 12
 
 
 @pytest.mark.long

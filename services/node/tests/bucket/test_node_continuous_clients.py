@@ -49,7 +49,7 @@ class Site:
 
     async def die(self):
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(service, "_FINISH_S", 0.05)
+            patch.setattr(service, "_STOP_S", 0.05)
             patch.setattr(copier, "STALE_S", 0.05)
             with pytest.raises(UnavailableError):
                 await self._stack.aclose()

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.ci
 def _short_pauses(monkeypatch):
     monkeypatch.setattr(mender, "LOOK_S", 0.01)
     monkeypatch.setattr(mender, "_RETRY_S", 0.01)
-    monkeypatch.setattr(service, "_FINISH_S", 3.0)
+    monkeypatch.setattr(service, "_STOP_S", 3.0)
 
 
 def long(*cases):

@@ -1,5 +1,6 @@
 """The usage after a restored moment comes back from the bucket, and counts once."""
 
+import re
 import shutil
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import pytest
 from tallymark import AggType, Event, EventSource, MetricSchema
 from tallymark_ingest.audit import log as audit_log
 from tallymark_node.backup import layout
-from tallymark_node.backup.continuous import full_backups, increments
+from tallymark_node.backup.continuous import copier, full_backups, increments
 from tallymark_protocol.periods.boundaries import ALL_TIME
 from tallymark_runtime.catalogs.operations import RECORDS
 from tallymark_runtime.object_stores.targets import FolderTarget
@@ -119,9 +120,10 @@ async def test_events_that_a_later_full_backup_has_only_in_its_archive_come_back
 async def test_a_failed_export_is_repeated_and_a_second_undo_says_what_it_lacks(tmp_path, caplog):
     bucket = tmp_path / "bucket"
     async with served(tmp_path / "old", bucket) as server:
-        before, later = await added(server, 1), await added(server, 20)
+        before, _ = await added(server, 1), await added(server, 20)
+        base = await server.copier.rebase(server.node.backup.full_backups._take)
     said = await restore(tmp_path, "new", "--at", time_of(before))
-    path = bucket / increments.name_of(later.number)
+    path = bucket / layout.manifest_name(base.number)
     path.rename(tmp_path / "away")
     assert "restored-moment.json" in await refusal(tmp_path / "new", bucket, backup_replaces=writer_in(said))
     (tmp_path / "away").rename(path)
@@ -136,3 +138,39 @@ async def test_a_failed_export_is_repeated_and_a_second_undo_says_what_it_lacks(
         assert "aren't exported" in caplog.text
         await load_twice(server, caplog.text)
         assert await server.total() == 21
+
+
+@pytest.mark.parametrize("harm", ["flipped", "missing", "part", "last"])
+async def test_the_increments_after_a_lost_one_are_exported(tmp_path, caplog, monkeypatch, harm):
+    """The lost increments have an event, a new account's name, and a new metric."""
+    bucket = tmp_path / "bucket"
+    monkeypatch.setattr(copier, "INLINE_BYTES", 0 if harm == "part" else copier.INLINE_BYTES)
+    async with served(tmp_path / "old", bucket, backup_wait=True) as server:
+        first = (await added(server, 1)).number + 1
+        await server.client.metrics.create(MetricSchema(code="cost", agg_type=AggType.SUM))
+        await server.client.ingest([Event("newcomer", "calls", 20), Event("newcomer", "cost", 20)])
+        lost = range(first, server.copier.writer.newest.number + 1)
+        await server.client.ingest([Event("newcomer", "calls", 300), Event("newcomer", "cost", 400)])
+        await server.add(5_000)
+    shutil.rmtree(tmp_path / "old")
+    paths = [bucket / increments.name_of(number) for number in lost]
+    if harm == "part":
+        paths = [part for path in paths for part in path.parent.glob(f"{path.name}.*")]
+    elif harm == "last":
+        paths.append(max(paths[0].parent.iterdir()))
+    for path in paths:
+        path.unlink() if harm == "missing" else path.write_bytes(path.read_bytes()[::-1])
+    moment = re.search(r"--at (\S+Z)", await refusal(tmp_path / "refused", bucket))[1]
+    said = await restore(tmp_path, "new", "--at", moment)
+    async with served(tmp_path / "new", bucket, backup_replaces=writer_in(said)) as server:
+        assert "The export lacks the events of" in caplog.text
+        changes = (tmp_path / "new/set-aside/rolled-back/changes.txt").read_text()
+        assert paths[0].name in changes
+        assert "the metric cost was defined in a damaged increment" in changes
+        if harm != "part":  # a part has only records, so the restored moment has the metric
+            await server.client.metrics.create(MetricSchema(code="cost", agg_type=AggType.SUM))
+        await load_twice(server, caplog.text)
+        await server.add(60_000, "newcomer")
+        assert (await server.total(), await server.total("newcomer")) == (5_001, 60_300)
+        assert (await server.client.query("newcomer", "cost", ALL_TIME)).total == 400
+    assert await total_at(tmp_path / "empty", bucket) == 5_001

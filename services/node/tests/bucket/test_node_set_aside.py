@@ -171,14 +171,16 @@ async def test_a_call_without_ids_that_was_retried_at_the_new_server_is_left_out
 
 
 @pytest.mark.long
-async def test_nobody_is_told_to_load_what_a_waiting_server_never_acknowledged(tmp_path):
+async def test_nobody_is_told_to_load_what_a_waiting_server_never_acknowledged(tmp_path, caplog):
     bucket = MemoryTarget()
     async with cut_off(tmp_path / "old", bucket, backup_wait=True) as (old, line):
         await old.add(1)
         line.is_cut = True
         with pytest.raises(TallymarkError):
             await old.client.ingest(Event("acme", "calls", 5), timeout=0.5)
-    async with served(tmp_path / "new", bucket, backup_wait=True):
-        said = await refusal(tmp_path / "old", bucket, backup_wait=True)
-    assert "Don't load the 1 event" in said
-    assert "resend" not in said
+    for folder in ("new", "old"):
+        async with served(tmp_path / folder, bucket, backup_wait=True) as server:
+            assert await server.total() == 1
+    assert "Don't load the 1 event" in caplog.text
+    assert "resend" not in caplog.text
+    assert any((tmp_path / "old/set-aside/1/lost/unacknowledged").iterdir())

@@ -179,7 +179,7 @@ async def test_a_folder_goes_from_dev_to_serve_and_stays_closed(tmp_path, caplog
         await client.keys.require(False)
     file = DefinitionsFile("tallymark.toml", b"[metrics.seats]")
     async with (
-        production.running(settings, partial(apply_once, file, print)) as (url, _),
+        production.running(settings, partial(apply_once, file)) as (url, _),
         AsyncClient(url, key=key) as client,
     ):
         assert "revoke any key that you don't know: operator" in caplog.text
@@ -324,7 +324,8 @@ async def test_a_restart_keeps_what_ci_has_applied_and_a_new_file_replaces_it(tm
     @contextlib.asynccontextmanager
     async def deployed(file):
         async with production.running(
-            settings_of(tmp_path), partial(apply_once, file, said.append)
+            settings_of(tmp_path),
+            lambda gateway, coordinator, _: apply_once(file, gateway, coordinator, said.append),
         ) as server:
             yield server.url
 
@@ -347,13 +348,13 @@ async def test_only_health_is_answered_until_the_definitions_are_applied(
     settings = settings_of(tmp_path, api_port=unused_tcp_port, webhook_allow_private=True)
     file = file_of("Calls", f'[webhooks.own]\nurl = "{url}/hook"\nsecret_env = "HOOK_SECRET"')
 
-    async def prepare(gateway, coordinator):
+    async def prepare(gateway, coordinator, report):
         with contextlib.closing(HTTPConnection("127.0.0.1", unused_tcp_port, timeout=30)) as blocking:
             blocking.request("GET", "/healthz")  # blocks the server's loop, as a recovery does
             assert blocking.getresponse().read() == b"alive\n"
         assert await get(f"{url}/readyz") == (503, "not ready\n")
         assert (await get(f"{url}/v1/take", ADMIN, data="{}"))[0] == 503
-        await apply_once(file, print, gateway, coordinator)
+        await apply_once(file, gateway, coordinator, report)
 
     assert "HOOK_SECRET is not set" in await refusal(settings, prepare)
     monkeypatch.setenv("HOOK_SECRET", f"whsec_{ADMIN}\n")

@@ -175,7 +175,7 @@ class Dispatch:
             if wait_ns:
                 await wait_event(self._ending, wait_ns / 1e9 * (1 + _JITTER * self._rng.random()))
             # Check the report's age before each attempt, because a machine may sleep for days.
-            if self.is_halted or self._backup.refusal or self.is_old(plan):
+            if self.is_halted or not self._backup.may_send or self.is_old(plan):
                 break
             began_ns = self._clock.now_ns()
             first_ns = first_ns or began_ns

@@ -6,6 +6,7 @@
     repair_source offers full backups and increments to a repair
     mender        fetches a running server's damaged files
     start         decides whether a folder is served, restored from the bucket, or refused
+    folder_history  what a folder has of the bucket's history
     directory     the data directory, as a start needs it
     replay        restores a full backup and the increments after it
     set_aside     saves what a replaced folder has beyond the bucket
@@ -17,6 +18,7 @@
     upkeep        verifies the bucket, and has it expire
     expiry        deletes the increments that no kept moment needs
     copier        copies the running server's changes
+    questions     asks whether the bucket's writer lives, and answers for it
     claims        one writer's right to add increments
     folder_mark   the file that says which increments a folder contains
     chain         the increments in a bucket

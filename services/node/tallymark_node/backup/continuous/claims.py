@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import errno
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
+
+import msgspec
 
 from tallymark_node.backup.continuous import increments
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.folder_mark import FolderMark
 from tallymark_node.backup.continuous.increments import Increment, WriterState
-from tallymark_protocol.errors import TallymarkError, UnavailableError
+from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.object_stores.targets import write_object
 from tallymark_store.engine.ports import Offload
 
-ABANDONED_S: Final = 60.0
 _RACES_MAX: Final = 500
 
 # Gets the newest increment. Returns the state of the claim that follows it, or raises why none may.
@@ -30,6 +29,13 @@ class ReplacedError(UnavailableError):
         super().__init__(message)
 
 
+class Lacking(msgspec.Struct, frozen=True):
+    """The objects that a start has found damaged or missing."""
+
+    backup: int  # the number of the full backup that it was restoring
+    objects: tuple[str, ...]
+
+
 class Writer:
     """One start of a server, as the bucket knows it.
 
@@ -38,6 +44,9 @@ class Writer:
         name: random, and new at each start.
         mark: of the folder whose data the writer copies.
         newest: the writer's last increment that is known to be in the bucket; None before its claim.
+        read_newest: returns the increment that a claim must follow.
+        lacking: the last report of another server's start.
+        has_ended: whether its server will never serve again.
     """
 
     def __init__(self, chain: Chain, name: str, mark: FolderMark, rule: ClaimRule, offload: Offload) -> None:
@@ -45,6 +54,9 @@ class Writer:
         self.name = name
         self.mark = mark
         self.newest: Increment | None = None
+        self.read_newest: Callable[[], Awaitable[Increment | None]] = chain.newest
+        self.lacking: Lacking | None = None
+        self.has_ended = False
         self._rule = rule
         self._offload = offload
 
@@ -57,7 +69,7 @@ class Writer:
         """
         rival = ""  # the writer that has won the last race for a number
         for race in range(_RACES_MAX):
-            previous = await self.chain.newest()
+            previous = await self.read_newest()
             # Only this second look confirms a claim. A start that slept for a month may have created a number
             # that had been used and deleted meanwhile.
             if previous is not None and previous.writer == self.name:
@@ -74,7 +86,15 @@ class Writer:
                         write_object, self.chain.target, increments.replaced_name(rival), b""
                     )
                 rival, number = previous.writer, previous.number + 1
-                claim = Increment(number, self.name, state, number, previous.claim, previous.contents)
+                claim = Increment(
+                    number,
+                    self.name,
+                    state,
+                    number,
+                    previous.claim,
+                    previous.contents,
+                    follows_damage=previous.follows_damage,
+                )
             await self._offload(self.mark.note, claim, previous)
             await self.chain.add(claim)
         raise OSError(errno.EBUSY, "another server keeps writing to the bucket: stop that server")
@@ -96,13 +116,3 @@ class Writer:
         """Raise ReplacedError if a successor keeps losing the race for the next number. Raises OSError."""
         if await self.chain.has(increments.replaced_name(self.name)):
             raise ReplacedError
-
-    async def wait_abandoned(self) -> None:
-        """Wait until a successor has stopped, as after a failed deployment, and nobody has followed it."""
-        seen = None
-        while True:
-            with contextlib.suppress(OSError, TallymarkError):
-                before, seen = seen, await self.chain.newest()
-                if seen is not None and seen == before and seen.state is WriterState.STOPPED:
-                    return
-            await asyncio.sleep(ABANDONED_S)

@@ -133,7 +133,9 @@ class Copier:
         """Whether the next increment needs a full backup first. False before the claim."""
         if self.writer.newest is None:
             return False
-        return self.contents is None or bool(self.log_damage) or not self._feed.has(_offsets(self.contents))
+        if self.contents is None or self.log_damage or self.writer.newest.follows_damage:
+            return True
+        return not self._feed.has(_offsets(self.contents))
 
     @property
     def behind_s(self) -> float:
@@ -231,7 +233,7 @@ class Copier:
 
     def _end(self, error: TallymarkError) -> None:
         if self.error is None:
-            self.error = error
+            self.error, self.writer.has_ended = error, True
             self._refuse(error.message)
             self.ended.set()
             self._notify()
@@ -387,6 +389,7 @@ class Copier:
         size = sum(one.size for one in ranges) + sum(len(item.value) for item in changed)
         size = 0 if before is None else before.bytes_after_base + size
         count = 0 if before is None else before.records_after_base + sum(one.rows.shape[1] for one in ranges)
+        part_count = len(parts) + (0 if previous.contents is None else previous.contents.part_count)
         increment = Increment(
             number=previous.number + 1,
             writer=previous.writer,
@@ -394,7 +397,16 @@ class Copier:
             claim=previous.claim,
             previous_claim=previous.previous_claim,
             contents=Contents(
-                config.cluster, config.node_id, proof, cut_ns, revision, cut.ends, base, size, count
+                config.cluster,
+                config.node_id,
+                proof,
+                cut_ns,
+                revision,
+                cut.ends,
+                base,
+                size,
+                count,
+                part_count,
             ),
             has_all_keys=known is None,
             keys=tuple(encryption.seal(changed, secret, cluster_id)),

@@ -6,14 +6,17 @@ next start finishes a restore that got as far as the renaming, and discards any 
 
 from __future__ import annotations
 
+import contextlib
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
 from tallymark_node.backup.continuous.chain import Chain
+from tallymark_node.backup.continuous.folder_history import cluster_in
 from tallymark_node.backup.new_cluster import move_up
 from tallymark_node.data_folder import (
+    DRY_RUN,
     RECOVERED,
     RECOVERING,
     RESTORED_MOMENT,
@@ -22,7 +25,6 @@ from tallymark_node.data_folder import (
     outbox_folder,
     store_folder,
 )
-from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.coordinator.local import write_image
 from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import Disk, RealDisk
@@ -37,7 +39,7 @@ def finish_restore(path: Path) -> None:
 
 
 class DataDirectory:
-    """The directory at `path`, whose coordinator has `cluster`.
+    """The directory at `path`, whose coordinator has the state `image`.
 
     `report` takes sentences for the operator. `chain` is its bucket, and `waits` the setting `backup_wait`.
     """
@@ -45,7 +47,7 @@ class DataDirectory:
     def __init__(
         self,
         path: Path,
-        cluster: Cluster | None,
+        image: Image | None,
         report: Callable[[str], None],
         chain: Chain,
         *,
@@ -54,17 +56,18 @@ class DataDirectory:
         self._chain = chain
         self._waits = waits
         self._path = path
-        self._cluster = cluster
+        self._image = image
+        self._aside: Path | None = None  # of the last `set_aside`
         self._report = report
         self._work = path / RECOVERING
 
     def has_data(self) -> bool:
         """Return whether it has a log, or a coordinator with a cluster."""
-        return self._cluster is not None or holds_store(store_folder(self._path, 1))
+        return cluster_in(self._image) is not None or holds_store(store_folder(self._path, 1))
 
-    def cluster(self) -> Cluster | None:
-        """Return its coordinator's cluster."""
-        return self._cluster
+    def image(self) -> Image | None:
+        """Return the state that its coordinator had before any restore."""
+        return self._image
 
     def store(self) -> Disk:
         """Return the store's folder."""
@@ -75,6 +78,18 @@ class DataDirectory:
         if self._work.exists():
             shutil.rmtree(self._work)
         return RealDisk(store_folder(self._work, 1))
+
+    @contextlib.contextmanager
+    def scratch(self) -> Iterator[Disk]:
+        """Make the folder of a dry run, and yield an empty folder in it."""
+        folder = self._path / DRY_RUN
+        shutil.rmtree(folder, ignore_errors=True)
+        try:
+            yield RealDisk(folder / "files")
+        finally:
+            shutil.rmtree(folder, ignore_errors=True)
+            with contextlib.suppress(OSError):  # a restore has its files there
+                self._work.rmdir()
 
     def publish(self, image: Image) -> None:
         """Make the restored data the directory's."""
@@ -125,5 +140,19 @@ class DataDirectory:
                 (self._path / name).rename(aside / name)
         disk.sync_dir()
         RealDisk(self._path).sync_dir()
-        self._cluster = None
+        self._image, self._aside = None, aside
         self._report(f"warning: the folder's earlier data is in {aside}. {advice}")
+
+    def discard_aside(self) -> None:
+        """Delete the data of the last `set_aside`, except what was exported from it."""
+        from tallymark_node.backup.continuous.set_aside.export import CHANGES, SUMMARY
+
+        if self._aside is None or not (self._aside / "lost" / SUMMARY).exists():
+            return  # the export has failed
+        if {path.name for path in (self._aside / "lost").iterdir()} <= {SUMMARY, CHANGES}:
+            shutil.rmtree(self._aside)
+        else:
+            for name in _DATA:
+                shutil.rmtree(self._aside / name, ignore_errors=True)
+            (self._aside / "store").mkdir()  # it keeps the next export out of this folder
+        self._report(f"deleted the earlier data in {self._aside}, because the bucket had all of it")

@@ -20,15 +20,21 @@ from typing import Final
 
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.directory import DataDirectory
+from tallymark_node.backup.continuous.folder_history import has_started_after
 from tallymark_node.backup.continuous.folder_mark import FolderMark
 from tallymark_node.backup.continuous.increments import Contents, Increment, WriterState
 from tallymark_node.backup.continuous.mender import NOTE
 from tallymark_node.backup.continuous.repair_source import RepairSource
-from tallymark_node.backup.continuous.start import CONTACT_S, VARIABLE, Options, check_secret, time_of
+from tallymark_node.backup.continuous.start import (
+    CONTACT_S,
+    VARIABLE,
+    Options,
+    check_secret,
+    time_of,
+)
 from tallymark_node.backup.layout import DamagedObjectError
 from tallymark_node.data_folder import check_formats, check_not_restoring, store_folder
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_runtime.cluster.assignments import disk_version_key
 from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value
 from tallymark_runtime.coordinator.local import DamagedStateError, read_image
 from tallymark_runtime.coordinator.state import Image
@@ -41,9 +47,14 @@ _SCRATCH: Final = ".repairing"
 
 
 class FolderRepair:
-    """One repair of the data directory at `path`. `report` takes sentences for the operator."""
+    """One repair of the data directory at `path`. `report` takes sentences for the operator.
+
+    Attributes:
+        has_tried: whether it has tried to repair files.
+    """
 
     def __init__(self, path: Path, chain: Chain, options: Options, report: Callable[[str], None]) -> None:
+        self.has_tried = False
         self._path = path
         self._store = store_folder(path, 1)
         self._chain = chain
@@ -97,15 +108,15 @@ class FolderRepair:
             self._report("warning: the file store/BACKUP was damaged, and is written again")
         if state_damage or found.log_damage:
             # The store may have served without the bucket. Its start shows in the log and at the coordinator.
-            version = items.get(disk_version_key(contents.node_id))
             may_have_run = (
                 found.has_later_epoch
-                or (version is not None and version.mod_revision > contents.revision)
+                or has_started_after(image, contents)
                 or bool(state_damage and found.log_damage)
             )
             is_copied = mark.contains(newest) and newest.state is not WriterState.AHEAD and not may_have_run
             await self._set_aside(newest, contents, state_damage or found.log_damage, is_copied=is_copied)
         elif found.file_damage or has_note:
+            self.has_tried = True
             await wait_despite_cancel(asyncio.to_thread(self._repair_files, contents.cluster, found))
 
     async def _set_aside(self, newest: Increment, contents: Contents, why: str, *, is_copied: bool) -> None:
@@ -118,7 +129,7 @@ class FolderRepair:
             )
         self._report(f"warning: the folder is damaged, so the bucket's data takes its place: {why}")
         waits = self._options.waits
-        await DataDirectory(self._path, contents.cluster, self._report, self._chain, waits=waits).set_aside()
+        await DataDirectory(self._path, None, self._report, self._chain, waits=waits).set_aside()
 
     def _repair_files(self, cluster: Cluster, found: Findings) -> None:
         from tallymark_store.repair.store_repair import RepairInputs, repair_store  # it loads Arrow

@@ -7,6 +7,7 @@ the old files can expire only after a full backup has the new files.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import random
 from collections.abc import Callable, Sequence
@@ -22,7 +23,7 @@ from tallymark_protocol.release import DATA_FORMAT
 from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.memory import MIB
-from tallymark_runtime.system.tasks import stop_tasks
+from tallymark_runtime.system.tasks import stop_tasks, wait_event
 
 _log = logging.getLogger(__name__)
 
@@ -39,6 +40,7 @@ _OVERDUE: Final = 4
 _REST_PER_WORK: Final = 9
 _LOOK_S: Final = 1.0
 _RETRY_S_MAX: Final = 60.0
+_STOP_POLL_S: Final = 0.1
 
 
 class FullBackups:
@@ -64,6 +66,7 @@ class FullBackups:
         self.revision = 0
         self.is_wanted = False
         self._failure = ""  # of the last full backup
+        self._wake = asyncio.Event()
         self._rested_ns = 0  # in monotonic time
         self._copier = copier
         self._coordinator = coordinator
@@ -84,12 +87,41 @@ class FullBackups:
         pause_s = _LOOK_S
         try:
             while self._copier.error is None:
+                self._wake.clear()
+                self._take_report()
                 if self._is_due():
                     await self._rebase()
                     pause_s = min(2 * pause_s, _RETRY_S_MAX) if self._failure else _LOOK_S
-                await asyncio.sleep(pause_s)
+                await wait_event(self._wake, pause_s)
         finally:
             await stop_tasks(looking)
+
+    async def complete(self, timeout_s: float) -> str:
+        """Check that the newest state has all its objects, and store those again that it lacks.
+
+        Return why the bucket may not be restorable; "" if it is. `run` must be running.
+        """
+        problem = "the bucket is too slow"
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while await self._copier.wait_copied() and (newest := self._newest()):
+                    try:
+                        if not self.upkeep.damage:
+                            await self.upkeep.check_complete(newest)
+                        if not self.upkeep.damage:
+                            return ""
+                        self._wake.set()
+                    except (OSError, TallymarkError) as error:
+                        problem = str(error)
+                    await asyncio.sleep(_STOP_POLL_S)
+        return self.problem if self.upkeep.damage else f"its objects couldn't be checked: {problem}"
+
+    def _take_report(self) -> None:
+        writer, contents = self._copier.writer, self._copier.contents
+        lacking, writer.lacking = writer.lacking, None
+        # A new server stores the files again that its predecessor's report has named, or else lists the lack.
+        if lacking and contents and lacking.backup == contents.base.backup and not self.upkeep.damage:
+            self.upkeep.note_lacking(lacking.objects)
 
     async def _rebase(self) -> None:
         began_ns = self._clock.monotonic_ns()
@@ -126,6 +158,7 @@ class FullBackups:
             or contents.bytes_after_base >= BYTES_MAX * (1 if is_rested else _OVERDUE)
             or (contents.records_after_base >= RECORDS_MAX and age_ns >= RECORDS_AGE_NS_MIN and is_rested)
             or self.is_wanted
+            or (self.upkeep.lacks_files and not self.revision)  # a repair may have brought them back
             or age_ns >= AGE_NS_MAX
         )
 

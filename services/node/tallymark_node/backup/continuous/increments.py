@@ -6,6 +6,7 @@
     increments/000001/234/567.<writer>.<n>    a part of its records, in the format of `packed_records`
     increments/999999/999/999                 no increment, but the mark of format 15 (`format_marks`)
     replaced/<writer>                         asks a busy writer to stop
+    question, answer, lacking.json            ask whether the writer lives (`questions`)
     upkeep.json                               the progress of verification and expiry (`upkeep`)
 
     0   8s   magic "TMINCREM"     12  u32  CRC-32C of the data format and the body
@@ -63,6 +64,9 @@ class Contents(msgspec.Struct, frozen=True):
     base: Base
     bytes_after_base: _Count  # of the records and keys since the increment that first named `base`
     records_after_base: _Count = 0
+    part_count: _Count = (
+        0  # of all increments so far, so that a missing part is noticed without its increment
+    )
 
 
 class Records(msgspec.Struct, frozen=True, array_like=True):
@@ -95,6 +99,8 @@ class Increment(msgspec.Struct, frozen=True, omit_defaults=True):
     deleted_keys: tuple[bytes, ...] = ()
     records: tuple[Records, ...] = ()  # an increment has either these, or `parts`
     parts: tuple[Part, ...] = ()
+    # Of a claim: an increment before it is damaged, and `contents` is the last state that can still be read.
+    follows_damage: bool = False
 
     def apply_keys(self, keys: dict[bytes, KeyValue]) -> None:
         """Turn the keys as of the previous increment into the keys as of this one."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -38,9 +38,18 @@ _DOWNLOADS_MAX: Final = 2  # they share asyncio's threads with full backups
 
 
 class Mender:
-    """Mends the files of one store."""
+    """Mends the files of one store. `get_contents` returns the bucket's state.
 
-    def __init__(self, chain: Chain, damage: DamagedFiles) -> None:
+    Attributes:
+        needs_restart: whether there is damage that a start would repair.
+    """
+
+    def __init__(
+        self, chain: Chain, damage: DamagedFiles, get_contents: Callable[[], Contents | None]
+    ) -> None:
+        self.needs_restart = False
+        self._get_contents = get_contents
+        self._judged: set[tuple[int, str]] = set()  # the damaged files for which `needs_restart` holds
         self._chain = chain
         self._damage = damage
         self._loop = asyncio.get_running_loop()
@@ -72,6 +81,15 @@ class Mender:
         elif self._has_note and not remains:
             await asyncio.to_thread(checkpoint.remove, self._damage.disk, [NOTE])
         self._has_note = remains
+        with contextlib.suppress(OSError):  # the next round asks again
+            await self._judge(names & self._damage.names())
+
+    async def _judge(self, names: set[tuple[int, str]]) -> None:
+        if self._damage.unserved_partitions():
+            self.needs_restart = True
+        elif names != self._judged and (contents := self._get_contents()) is not None:
+            self.needs_restart = bool(await _rebuildable(self._chain, contents, names))
+            self._judged = names
 
     async def _mend(self, partition: int, name: str) -> None:
         file, pause_s = self._damage.wanted(partition, name), self._retries[partition, name][1]
@@ -113,27 +131,30 @@ class Mender:
 async def check_new_base(chain: Chain, contents: Contents, lacking: set[tuple[int, str]]) -> None:
     """Refuse a full backup that lacks files which the present base and its increments can rebuild.
 
-    `lacking` has partitions and names. Of a file that the base lists, a new backup has as much as the base.
-
-    Raises UnavailableError, OSError.
+    `lacking` has partitions and names. Raises UnavailableError, OSError.
     """
-    if not lacking:
-        return
-    try:
-        base = await load_base(chain, contents)
-    except RemoteProtocolError:
-        return  # any backup is better than a damaged base
-    listed = {
-        (part.partition, file.name)
-        for part in base.partitions
-        for file in (*part.checkpoint_files, *part.archive_files)
-    }
-    if lost := lacking - listed - lacking_in(base):
+    if lost := await _rebuildable(chain, contents, lacking):
         partition, name = min(lost)
         raise UnavailableError(
             f"it would lack the damaged file {name} of partition {partition}, so the increments go on from "
             f"the last full backup: {_RESTART}"
         )
+
+
+async def _rebuildable(chain: Chain, contents: Contents, files: set[tuple[int, str]]) -> set[tuple[int, str]]:
+    """Return those of some files that are newer than the base, so that only a start can bring them back."""
+    if not files:
+        return set()
+    try:
+        base = await load_base(chain, contents)
+    except RemoteProtocolError:
+        return set()  # any backup is better than a damaged base
+    listed = {
+        (part.partition, file.name)
+        for part in base.partitions
+        for file in (*part.checkpoint_files, *part.archive_files)
+    }
+    return files - listed - lacking_in(base)
 
 
 def lacking_in(backup: Backup) -> set[tuple[int, str]]:

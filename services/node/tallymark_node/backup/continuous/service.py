@@ -10,14 +10,17 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import AsyncIterator, Callable
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from tallymark_node.backup.continuous import questions
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.claims import ReplacedError, Writer
 from tallymark_node.backup.continuous.copier import BACKLOG_BYTES_MAX, Copier, CopierConfig
 from tallymark_node.backup.continuous.directory import DataDirectory, finish_restore
+from tallymark_node.backup.continuous.folder_history import cluster_in
 from tallymark_node.backup.continuous.folder_repair import FolderRepair
 from tallymark_node.backup.continuous.former_archives import delete_former
 from tallymark_node.backup.continuous.full_backups import FullBackups
@@ -26,15 +29,17 @@ from tallymark_node.backup.continuous.mender import Mender
 from tallymark_node.backup.continuous.new_history import end_old_history
 from tallymark_node.backup.continuous.port import CopierPort
 from tallymark_node.backup.continuous.replay import READS_MAX
-from tallymark_node.backup.continuous.start import BehindError, Options, Start
+from tallymark_node.backup.continuous.start import BehindError, DryRun, Options, Start
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX
 from tallymark_node.config import Settings
 from tallymark_node.data_folder import BACKUP_LOCK, holds_store, store_folder
 from tallymark_node.protection import Protection, cluster_secrets
-from tallymark_node.roles import folder_in_use, open_coordinator
+from tallymark_node.roles import folder_in_use
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
-from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value, read_cluster
+from tallymark_runtime.cluster.records import read_cluster
 from tallymark_runtime.coordinator import MemoryCoordinator
+from tallymark_runtime.coordinator.local import read_image
+from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import DiskError, RealDisk
 from tallymark_runtime.object_stores.targets import ConditionalTarget, FolderTarget, without_secrets
 from tallymark_runtime.object_stores.urls import open_conditional_target
@@ -50,10 +55,16 @@ _log = logging.getLogger(__name__)
 
 _DISK_THREADS: Final = 2
 _REPORT_S: Final = 15.0
-_FINISH_S: Final = 8.0
+# A stop has 15 seconds, of which the roles take up to 2.5.
+_STOP_S: Final = 12.0
+_CHECK_FRACTION: Final = 0.75  # of that time; the rest is for the last increment
 _NOT_FINISHED: Final = (
     "the bucket of backup_url may lack the last changes, which are only in the data folder: keep the folder, "
     "and start the server on it again"
+)
+_NOT_RESTORABLE: Final = (
+    "the bucket of backup_url may lack data that the data folder has: keep the folder, and start the server "
+    "on it again"
 )
 
 
@@ -62,6 +73,7 @@ class ContinuousBackup:
 
     Attributes:
         ending: set when the process must end. Leaving `copying` then raises the reason.
+        follows_repair: whether this start has tried a repair, so that another start would do no better.
         copier, full_backups, port: exist during `copying`.
     """
 
@@ -71,10 +83,24 @@ class ContinuousBackup:
 
     def __init__(self, writer: Writer, offload: Offload, *, clock: Clock, rng: random.Random) -> None:
         self.ending = asyncio.Event()
+        self.follows_repair = False
+        self._mender: Mender | None = None  # with `backup_wait`: otherwise a start may need the operator
+        # A signal doesn't cut the start short while only the folder has some of the data.
+        is_copied = writer.newest is not None and writer.newest.state is WriterState.STARTING
+        self._allow_exit: Callable[[], None] = (lambda: None) if is_copied else postpone(_NOT_FINISHED)
         self._writer = writer
         self._offload = offload
         self._clock = clock
         self._rng = rng
+
+    def failure(self) -> str:
+        """Return why only a restart cures the server; "" if a restart wouldn't, or isn't needed."""
+        if self.ending.is_set():
+            return self.port.refusal
+        is_curable = self._mender is not None and self._mender.needs_restart and not self.follows_repair
+        return (
+            "a start must repair its folder from the bucket" if is_curable and not self.port.refusal else ""
+        )
 
     @contextlib.asynccontextmanager
     async def copying(
@@ -108,24 +134,21 @@ class ContinuousBackup:
         self.port = CopierPort(config, copier, self.full_backups)
         copier.start()
         tasks = [asyncio.create_task(self.full_backups.run()), asyncio.create_task(self._on_end(config))]
-        tasks.append(asyncio.create_task(Mender(self._writer.chain, feed.damage).run()))
+        mender = Mender(self._writer.chain, feed.damage, lambda: copier.contents)
+        tasks.append(asyncio.create_task(mender.run()))
+        self._mender = mender if config.waits else None
         if settings.archive_url:
             tasks.append(asyncio.create_task(delete_former(settings, copier, coordinator)))
-        allow_exit: Callable[[], None] = lambda: None  # noqa: E731
         try:
             if config.waits or (claim is not None and claim.state is WriterState.STARTING):
                 while not await copier.wait_copied(_REPORT_S) and copier.error is None:
                     reason = copier.problem or self.full_backups.problem or "the upload is still running"
                     _log.warning("the server can't serve until the bucket has its data: %s", reason)
             if copier.error is None:
-                if not config.waits:
-                    allow_exit = postpone(_NOT_FINISHED)
+                self._allow_exit = postpone(_NOT_FINISHED)
                 yield
         finally:
-            is_worth_waiting = not config.waits and not copier.problem
-            has_finished = await copier.finish(_FINISH_S if is_worth_waiting else before_exit(_FINISH_S))
-            if has_finished:
-                allow_exit()
+            problem = await self._finish()
             error = copier.error
             await stop_tasks(*tasks)
             await copier.close()
@@ -133,24 +156,38 @@ class ContinuousBackup:
             raise error
         if error is not None:
             raise UnavailableError(error.message, retriable=False)
-        if not has_finished:
-            raise UnavailableError(
-                f"{_NOT_FINISHED} ({copier.problem or 'the bucket is too slow'})",
-                retriable=False,
-            )
+        if problem:
+            raise UnavailableError(problem, retriable=False)
+
+    async def _finish(self) -> str:
+        """Copy the last changes. Return why the bucket may not restore the folder; "" if it does."""
+        copier, loop = self.copier, asyncio.get_running_loop()
+        stop_s = before_exit(_STOP_S) if copier.problem else _STOP_S  # a lost bucket isn't worth waiting for
+        end_s = loop.time() + stop_s
+        copier.begin_stop()
+        lack = await self.full_backups.complete(stop_s * _CHECK_FRACTION)
+        if not await copier.finish(end_s - loop.time()):
+            return f"{_NOT_FINISHED} ({copier.problem or 'the bucket is too slow'})"
+        if lack:
+            return f"{_NOT_RESTORABLE} ({lack})"
+        self._allow_exit()
+        return ""
 
     async def _on_end(self, config: CopierConfig) -> None:
         await self.copier.ended.wait()
         if config.waits and isinstance(self.copier.error, ReplacedError):
             # If the process ended, its host might start it on an empty disk, which would take the bucket.
-            _log.warning("%s: this server refuses all calls until it is stopped", self.copier.error.message)
-            await self._writer.wait_abandoned()
-            _log.warning("the server that took over has stopped, and no other has followed: exiting")
+            _log.warning("%s: this server refuses all calls while that one lives", self.copier.error.message)
+            self._allow_exit()  # it has nothing left to copy
+            await questions.wait_silent(self._writer.chain, self._rng)
+            _log.warning("the server that took over is silent: exiting, so that a restart restores the data")
         self.ending.set()
 
 
 @contextlib.asynccontextmanager
-async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIterator[ContinuousBackup]:
+async def opened(
+    settings: Settings, report: Callable[[str], None], dry_run: DryRun
+) -> AsyncIterator[ContinuousBackup]:
     """Make the data folder fit to be served, which may restore it, or wait for another server's stop.
 
     Raises:
@@ -172,8 +209,9 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
             DOWNLOADS_MAX,
             is_stopping,
         )
-        await FolderRepair(path, chain, options, report).run()
-        directory = DataDirectory(path, await _stored_cluster(settings), report, chain, waits=options.waits)
+        repair = FolderRepair(path, chain, options, report)
+        await repair.run()
+        directory = DataDirectory(path, _stored_image(settings), report, chain, waits=options.waits)
         start = Start(
             chain,
             directory,
@@ -181,22 +219,47 @@ async def opened(settings: Settings, report: Callable[[str], None]) -> AsyncIter
             rng=new_random(),
             offload=offload,
             report=report,
+            dry_run=dry_run,
         )
+        stack.enter_context(_answering(questions.Answerer(Chain(target, _at_once), lambda: start.writer)))
         try:
             writer = await start.run()
-            await end_old_history(settings, writer, directory.cluster(), report)
+            await end_old_history(settings, writer, cluster_in(directory.image()), report)
         except BehindError as error:
             raise BehindError(f"{error.message}. {await directory.save_for_successor()}") from None
         except OSError as error:
             raise cannot_start(settings, error) from error
         directory.warn_of_set_aside()
         report(f"backing up to {without_secrets(settings.backup_url)} as {writer.name}")
+        backup = ContinuousBackup(writer, offload, clock=RealClock(), rng=new_random())
+        backup.follows_repair = repair.has_tried
         try:
-            yield ContinuousBackup(writer, offload, clock=RealClock(), rng=new_random())
+            yield backup
         except ReplacedError as error:  # the store and the coordinator are closed by now
             report(f"warning: {error.message}: saving the later events, as any start on this folder does")
             advice = await directory.save_for_successor()
             raise UnavailableError(f"{error.message}. {advice}", retriable=False) from None
+
+
+@contextlib.contextmanager
+def _answering(answerer: questions.Answerer) -> Iterator[None]:
+    """Answer other servers from a thread, because a recovery blocks the event loop."""
+    ended = threading.Event()
+
+    def answer() -> None:
+        with asyncio.Runner() as runner:
+            while not ended.wait(questions.ASK_S):
+                runner.run(answerer.look())
+
+    threading.Thread(target=answer, name="bucket-answers", daemon=True).start()
+    try:
+        yield
+    finally:
+        ended.set()
+
+
+async def _at_once[T](call: Callable[..., T], *args: object) -> T:
+    return call(*args)
 
 
 def open_target_of(settings: Settings) -> ConditionalTarget:
@@ -245,10 +308,9 @@ def _check_backup_folder(folder: Path, data_dir: Path) -> None:
         )
 
 
-async def _stored_cluster(settings: Settings) -> Cluster | None:
-    coordinator = open_coordinator(settings)
+def _stored_image(settings: Settings) -> Image | None:
+    """Read the coordinator's state. Opening the coordinator would give the folder this release's format."""
     try:
-        item = await coordinator.get(CLUSTER)
-        return None if item is None else decode_value(Cluster, item)
-    finally:
-        await coordinator.close()
+        return read_image(Path(settings.data_dir) / "coordinator")
+    except UnavailableError:
+        raise folder_in_use(settings) from None

@@ -2,6 +2,7 @@
 
     every look    reads the manifest and the new increments, and lists one folder of the objects
     once a day    deletes; lists all objects of the manifest, and reads a seventh of them
+    at the stop   lists all objects of the manifest, and the increments
 
 The object `upkeep.json` says what was done when, so a restart neither repeats nor postpones the work.
 """
@@ -12,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 import random
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -85,6 +86,11 @@ class Upkeep:
         self._failures: dict[str, str] = {}  # by kind of work
 
     @property
+    def lacks_files(self) -> bool:
+        """Whether the newest full backup was taken without some file, as far as is known."""
+        return bool(self._lack)
+
+    @property
     def problem(self) -> str:
         """A sentence for the operator; "" if all is well."""
         return self.damage or self._lack or next(iter(self._failures.values()), "")
@@ -108,6 +114,18 @@ class Upkeep:
         if self._known_count == self.damage_count:
             self.damage = ""
             self._damaged_objects.clear()
+
+    def note_lacking(self, objects: Sequence[str]) -> None:
+        """Note the objects of the newest state that another server's start couldn't read."""
+        self._damaged_objects.update(objects)
+        with self._noting_damage():
+            raise DamagedObjectError.of(min(objects, default=""), "can't be read by a starting server")
+
+    async def check_complete(self, newest: Newest) -> None:
+        """Set `damage` unless all objects of the newest state exist. Raises OSError, LaterFormatError."""
+        with self._noting_damage():
+            await self._check_listed(sorted((await self._load(newest)).objects))
+            await self._check_increments_listed(newest.increment)
 
     # ------------------------------------------------------------ looks
 
@@ -186,19 +204,40 @@ class Upkeep:
         objects = sorted(backup.objects)
         folder = layout.folder_of(self._rng.choice(objects))
         await self._check_listed([name for name in objects if layout.folder_of(name) == folder])
+        await self._check_increments_listed(increment)
         if increment.contents is not None:
-            await self._verify_increments(increment.contents.base.after, increment.number)
+            await self._read_new_increments(increment.contents.base.after, increment.number)
 
-    async def _verify_increments(self, after: int, last: int) -> None:
-        """Read the increments that are new, and the last. Check that the others are still there."""
-        chain, unread = self._chain, min(max(after, self._record.last_increment) + 1, last)
+    async def _check_increments_listed(self, last: Increment) -> None:
+        """Check that the increments after the full backup exist, and so do their parts."""
+        if last.contents is None:
+            return
+        chain, numbers = self._chain, range(last.contents.base.after + 1, last.number + 1)
         names: set[str] = set()
-        for number in range(after + 1, unread):
-            folder, _, name = increments.name_of(number).rpartition("/")
-            if number == after + 1 or number % PER_FOLDER == 0:
-                names = set(await chain.request(chain.target.names, folder))
-            if name not in names:
-                await chain.read(number)
+        for first in range(numbers[0] - numbers[0] % PER_FOLDER, numbers.stop, PER_FOLDER):
+            folder = layout.folder_of(increments.name_of(first))
+            listed = await chain.request(chain.target.readable_names, folder)
+            names.update(f"{folder}/{name}" for name in listed)
+        with_parts = {name.partition(".")[0] for name in names if "." in name}
+
+        async def count_parts(number: int) -> int:
+            name = increments.name_of(number)
+            if name in names and name not in with_parts and number != numbers[0]:
+                return 0
+            increment = await chain.read(number)
+            for part in increment.parts:
+                if increments.part_name(number, increment.writer, part.serial) not in names:
+                    await chain.read_part(increment, part)
+            if number == numbers[0] and increment.contents is not None:
+                return increment.contents.part_count  # with the parts of all earlier increments
+            return len(increment.parts)
+
+        if sum(await requests.for_each(count_parts, numbers)) < last.contents.part_count:
+            raise DamagedObjectError("the parts of one of the backup's increments are missing")
+
+    async def _read_new_increments(self, after: int, last: int) -> None:
+        """Read the increments that are new, and the last."""
+        chain, unread = self._chain, min(max(after, self._record.last_increment) + 1, last)
 
         async def read(number: int) -> None:
             increment = await chain.read(number)
@@ -209,9 +248,9 @@ class Upkeep:
         self._record.last_increment = last
 
     async def _check_listed(self, objects: list[str]) -> None:
-        folders = {layout.folder_of(name) for name in objects}
+        chain, folders = self._chain, {layout.folder_of(name) for name in objects}
         if missing := set(objects) - await requests.list_objects(
-            self._chain.target, folders, self._chain.offload
+            chain.target, folders, chain.offload, objects
         ):
             self._damaged_objects |= missing
             raise DamagedObjectError.of(min(missing), "is missing")

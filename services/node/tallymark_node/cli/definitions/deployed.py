@@ -30,7 +30,7 @@ APPLIED_FILE: Final = b"applied_file"
 
 
 async def apply_once(
-    file: DefinitionsFile, report: Callable[[str], None], gateway: str, coordinator: Coordinator
+    file: DefinitionsFile, gateway: str, coordinator: Coordinator, report: Callable[[str], None]
 ) -> None:
     """Apply a file to the server of this process, unless it is the file that a start has last applied."""
     content = msgspec.json.encode(parse_toml(file.text, Decimal), order="sorted")  # without comments
