@@ -8,6 +8,8 @@ names don't begin with `rights`, as for a key with few rights. Tests read and ch
 from __future__ import annotations
 
 import re
+import socket
+import struct
 import threading
 from collections.abc import Callable
 from email.utils import formatdate
@@ -15,6 +17,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 from urllib.parse import parse_qs, unquote, urlsplit
 from xml.sax.saxutils import escape
+
+RESET = -1
 
 
 class Request(NamedTuple):
@@ -35,7 +39,8 @@ class BucketServer(ThreadingHTTPServer):
         requests: all requests, without their bodies.
         rights: the beginning of all names that the caller may use.
         conditions: the effect of `If-None-Match`: "heeded", "ignored" or "refused".
-        refuse: the status for a request that is to fail; 0 for any other.
+        is_locked: as with Amazon's Object Lock, an upload needs a checksum, and none is refused.
+        refuse: the status for a request that is to fail; 0 for any other; RESET for no answer.
         code: the code of the error in the answer to such a request.
     """
 
@@ -49,6 +54,7 @@ class BucketServer(ThreadingHTTPServer):
         self.requests: list[Request] = []
         self.rights = "of/us/"
         self.conditions = "heeded"
+        self.is_locked = False
         self.refuse: Callable[[Request], int] = lambda _: 0
         self.code = "Refused"
         self.lock = threading.Lock()
@@ -60,6 +66,10 @@ class BucketServer(ThreadingHTTPServer):
     def __exit__(self, *_: object) -> None:
         self.shutdown()
         self.server_close()
+
+    def shutdown_request(self, request: Any) -> None:
+        """Close without a shutdown, which would come before a reset."""
+        self.close_request(request)
 
     def handle_error(self, *_: Any) -> None:
         """Ignore errors of callers that close their connections."""
@@ -94,11 +104,15 @@ class _Handler(BaseHTTPRequestHandler):
         )
         self.server.requests.append(request._replace(body=b""))
         status = self._refused(request) or self.server.refuse(request)
+        if status == RESET:
+            self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            self.close_connection = True
+            return
         if status:
             self._send(status, f"<Error><Code>{self.server.code}</Code></Error>".encode())
             return
         with self.server.lock:
-            answer = _cold(self.server, request, is_azure=is_azure)
+            answer = _unchecked(self.server, request) or _cold(self.server, request, is_azure=is_azure)
             answer = answer or (_azure(self.server, request) if is_azure else None)
             self._send(*(answer or _common(self.server, request)))
 
@@ -106,8 +120,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def _refused(self, request: Request) -> int:
         headers = request.headers
-        if "aws-chunked" in headers.get("content-encoding", "") or any(
-            name.startswith(("x-amz-checksum", "x-amz-trailer", "x-amz-sdk-checksum")) for name in headers
+        if "aws-chunked" in headers.get("content-encoding", "") or (
+            _has_checksum(request) and not self.server.is_locked
         ):
             return 501
         places = [request.key or request.options.get("prefix", "")]
@@ -130,6 +144,18 @@ class _Handler(BaseHTTPRequestHandler):
 
 
 _Answer = tuple[int, bytes] | tuple[int, bytes, dict[str, str]]
+
+
+def _has_checksum(request: Request) -> bool:
+    beginnings = ("x-amz-checksum", "x-amz-trailer", "x-amz-sdk-checksum")
+    return any(name.startswith(beginnings) for name in request.headers)
+
+
+def _unchecked(server: BucketServer, request: Request) -> _Answer | None:
+    if not server.is_locked or request.method != "PUT" or _has_checksum(request):
+        return None
+    message = "Content-MD5 OR x-amz-checksum- HTTP header is required"
+    return 400, f"<Error><Code>InvalidRequest</Code><Message>{message}</Message></Error>".encode()
 
 
 def _cold(server: BucketServer, request: Request, *, is_azure: bool) -> _Answer | None:

@@ -5,6 +5,7 @@ tests, and importlib mode doesn't put them on the path.
 """
 
 import asyncio
+import os
 import sys
 from pathlib import Path
 
@@ -25,6 +26,39 @@ def shared_etcd(tmp_path_factory):
 
     with EtcdCluster(tmp_path_factory.mktemp("etcd")) as etcd:
         yield etcd
+
+
+@pytest.fixture(scope="session")
+def minio():
+    from real_buckets import Minio
+
+    with Minio.running() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def azurite():
+    from real_buckets import Azurite
+
+    with Azurite.running() as server:
+        yield server
+
+
+@pytest.fixture
+def without_credentials(monkeypatch, tmp_path):
+    """Keep a bucket's client from looking for credentials outside of the test, above all by network."""
+    kept = {
+        "AWS_EC2_METADATA_DISABLED": "true",
+        "GCE_METADATA_HOST": "127.0.0.1:1",
+        "AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "credentials"),
+        "AWS_CONFIG_FILE": str(tmp_path / "config"),
+    }
+    for name, value in kept.items():
+        monkeypatch.setenv(name, value)
+    for name in list(os.environ):
+        if name.startswith(("AWS_", "AZURE_", "GOOGLE_", "CLOUD")) and name not in kept:
+            monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
 
 
 def pytest_asyncio_loop_factories(config, item):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
+import re
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,32 +19,23 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.object_stores import bucket_urls, buckets
 from tallymark_runtime.object_stores.buckets import MARKER, PARTS_MAX
-from tallymark_runtime.object_stores.targets import ColdStorageError, without_secrets, write_object
+from tallymark_runtime.object_stores.targets import (
+    ColdStorageError,
+    ConditionalTarget,
+    without_secrets,
+    write_object,
+)
 from tallymark_runtime.object_stores.urls import open_target
+
+pytestmark = pytest.mark.usefixtures("without_credentials")
 
 PART_BYTES = 64 * 1024
 PIECE = bytes(PART_BYTES // 2)
 
 
 @pytest.fixture(autouse=True)
-def alone(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Make parts small.
-
-    Keep the client from looking for credentials outside of the test, above all by network.
-    """
+def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(buckets, "PART_BYTES", PART_BYTES)
-    kept = {
-        "AWS_EC2_METADATA_DISABLED": "true",
-        "GCE_METADATA_HOST": "127.0.0.1:1",
-        "AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "credentials"),
-        "AWS_CONFIG_FILE": str(tmp_path / "config"),
-    }
-    for name, value in kept.items():
-        monkeypatch.setenv(name, value)
-    for name in list(os.environ):
-        if name.startswith(("AWS_", "AZURE_", "GOOGLE_", "CLOUD")) and name not in kept:
-            monkeypatch.delenv(name)
-    monkeypatch.setenv("HOME", str(tmp_path))
 
 
 @pytest.fixture
@@ -158,7 +149,7 @@ def test_a_failed_upload_leaves_no_parts(server: BucketServer, failing: str) -> 
     with pytest.raises(OSError, match="403"):
         write()
     writer.abort()  # a second end of the upload does no harm
-    assert (server.uploads, server.objects) == ({}, {})
+    assert (server.uploads, list(server.objects)) == ({}, [f"of/us/{MARKER}"])
 
 
 def test_a_waiting_upload_can_be_aborted(server: BucketServer) -> None:
@@ -186,7 +177,7 @@ def test_a_waiting_upload_can_be_aborted(server: BucketServer) -> None:
         gate.set()
         giving_up.result()
         assert isinstance(writing.exception(), OSError)
-    assert (server.uploads, server.objects) == ({}, {})
+    assert (server.uploads, list(server.objects)) == ({}, [f"of/us/{MARKER}"])
 
 
 def test_a_slow_store_makes_its_writer_wait(server: BucketServer) -> None:
@@ -246,6 +237,9 @@ def test_one_name_is_given_to_one_object_at_most(
         ("s3://k:s@b/a%20b/?endpoint_override=h:9", ("b", "a b", "https://h:9")),
         ("s3://k:s@b/~a+b?endpoint_override=h&scheme=http", ("b", "~a+b", "http://h")),
         ("s3://k:s@b/a?endpoint_override=http://h:9&allow_bucket_deletion=true", ("b", "a", "http://h:9")),
+        ("s3://k:s@b/a?endpoint_override=h:9&force_virtual_addressing=true", ("b", "a", "https://b.h:9")),
+        ("s3://k:s@b?region=x&force_virtual_addressing=1", ("b", "", "https://b.s3.x.amazonaws.com")),
+        ("s3://k:s@b/a?endpoint_override=h:9&force_virtual_addressing=false", ("b", "a", "https://h:9")),
         ("gs://anonymous@b/a?endpoint_override=h:9&location=EU", ("b", "a", "http://h:9")),
         ("gcs://anonymous@b?endpoint_override=h:9&scheme=https", ("b", "", "https://h:9")),
         ("abfs://acc.blob.core.windows.net/c/a/b", ("c", "a/b", "https://acc.blob.core.windows.net")),
@@ -274,6 +268,8 @@ def test_urls_of_object_stores_are_read(url: str, expected: tuple[str, str, str]
         ("s3://k:secret@b/a?region=x&allow_bucket_creation=perhaps", "must be true or false"),
         ("s3://k:secret@b/../a?region=x", "illegal"),
         ("s3://k:s@b/a?region=x&tls_ca_dir_path=/dev/null", "no certificates"),
+        ("s3://k:secret@b/a?endpoint_override=127.0.0.1:9&force_virtual_addressing=true", "a host name"),
+        ("s3://k:secret@b/a?endpoint_override=[::1]:9&force_virtual_addressing=true", "a host name"),
         ("s3:///a?region=x", "names no bucket"),
         ("gs://anonymous@b/a?retry_limit_seconds=inf", "must be above 0"),
         ("gs://somebody@b/a", "anonymous"),
@@ -288,6 +284,26 @@ def test_a_bad_url_of_an_object_store_is_refused(url: str, reason: str) -> None:
         open_target(url)
     assert reason in str(caught.value)
     assert "k:secret" not in str(caught.value)
+
+
+@pytest.mark.ci
+def test_the_manual_has_a_valid_url_for_each_service(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Opening a target sends no request, if its URL names a region or an endpoint."""
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "made-up")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "made-up")
+    monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_KEY", "a2V5")
+    monkeypatch.delattr(bucket_urls, "_region")
+    page = (Path(__file__).parents[3] / "docs/reference/backups.md").read_text()
+    hosts = {}
+    for service, url in re.findall(r"^\| (\w+)[^|]*\| `(\w+://[^`]+)`", page, re.MULTILINE):
+        assert isinstance(open_target(url), ConditionalTarget)
+        place = bucket_urls.read_url(url)
+        assert place.folder == "folder"
+        hosts[service] = place.settings.get("aws_endpoint_url_s3")
+    assert len(hosts) == 12
+    assert hosts["Amazon"] == "https://s3.eu-central-1.amazonaws.com"
+    assert hosts["Tigris"] == "https://bucket.t3.storage.dev"
+    assert hosts["Railway"] == "https://bucket.storage.railway.app"
 
 
 def test_urls_are_shown_without_secrets() -> None:

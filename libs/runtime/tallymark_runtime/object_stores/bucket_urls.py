@@ -2,7 +2,7 @@
 
 ::
 
-    s3://[key:secret@]bucket/folder?region=…&endpoint_override=host:port&scheme=http
+    s3://[key:secret@]bucket/folder?region=…&endpoint_override=host:port&scheme=http&force_virtual_addressing=true
     gs://[anonymous@]bucket/folder?endpoint_override=host:port&scheme=http          or gcs://
     abfs://container[:key]@account.dfs.core.windows.net/folder                      or abfss://, in all forms
     abfs://account.blob.core.windows.net/container/folder
@@ -10,15 +10,17 @@
     abfs://account[:key]@host:port/container/folder?enable_tls=false                other services, emulators
 
 The forms and options match those of `pyarrow.fs`. If a URL has no credentials, the client and `credentials`
-search the same locations as the provider's own tools. If a URL has no endpoint, the endpoint comes from the
+search the same locations as the provider's own tools. If a URL has no endpoint or region, they come from the
 environment.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import os
+import re
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -29,7 +31,8 @@ from obstore.exceptions import BaseError
 from obstore.store import AzureStore, GCSStore, S3Store
 
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime.object_stores.buckets import BucketTarget, missing_bucket
+from tallymark_runtime.object_stores.bucket_requests import Clients, Need, Requests, missing_bucket
+from tallymark_runtime.object_stores.buckets import BucketTarget
 from tallymark_runtime.object_stores.credentials import (
     aws_credentials,
     azure_certificate,
@@ -37,13 +40,17 @@ from tallymark_runtime.object_stores.credentials import (
     google_credentials,
 )
 from tallymark_runtime.object_stores.targets import without_secrets
+from tallymark_runtime.system.clock import RealClock
 
 if TYPE_CHECKING:
-    from tallymark_runtime.object_stores.buckets import BucketStore
+    from tallymark_runtime.object_stores.bucket_requests import BucketStore
 
 _PAUSE_MAX: Final = "10s"  # between two pieces of an answer
 _SENDING_MAX: Final = "2m"  # for a request with up to `buckets.PART_BYTES`
-_RETRIES: Final = 5
+_PATIENCE: Final = timedelta(seconds=15)  # with a service that says to repeat a request
+_RETRIES: Final = 5  # by the client itself
+_PART_RETRIES: Final = 100  # more than fit into `_PATIENCE`
+_PART_PAUSE_MAX: Final = timedelta(seconds=2)
 _RETRY_MAX: Final = timedelta(seconds=20)  # from the first attempt to the start of the last one
 _BOOLEANS: Final = {"true": True, "1": True, "false": False, "0": False}
 
@@ -57,6 +64,7 @@ class BucketLocation(NamedTuple):
     settings: dict[str, Any]  # of the client
     http: dict[str, Any]  # of its connections
     retry: dict[str, Any]
+    makes_bucket: bool = False
 
 
 def open_bucket(url: str, inside: str = "", *, tell: Callable[[str], None] = lambda _: None) -> BucketTarget:
@@ -67,21 +75,14 @@ def open_bucket(url: str, inside: str = "", *, tell: Callable[[str], None] = lam
     """
     try:
         location = read_url(url)
-        retry = {"max_retries": _RETRIES, "retry_timeout": _RETRY_MAX, **location.retry}
-        prefix = "/".join(part for part in (location.folder, inside) if part) or None
+        if location.makes_bucket:
+            _make_bucket(url, location.bucket)
 
-        def connect(settings: dict[str, Any], **timeouts: str) -> BucketStore:
-            http = {**location.http, **timeouts}
-            return location.client(
-                location.bucket, prefix=prefix, client_options=http, retry_config=retry, **settings
-            )
+        def connect(needs: frozenset[Need]) -> Clients:
+            return _clients(read_url(url, needs), inside)
 
-        in_bulk = {name: value for name, value in location.settings.items() if name != "disable_bulk_delete"}
-        return BucketTarget(
-            connect(location.settings, timeout="1h", read_timeout=_PAUSE_MAX),
-            connect(in_bulk, timeout=_SENDING_MAX),
-            tell=tell,
-        )
+        patience_s = location.retry.get("retry_timeout", _PATIENCE).total_seconds()
+        return BucketTarget(Requests(_clients(location, inside), connect, RealClock(), patience_s), tell=tell)
     except (ValueError, OSError, BaseError) as error:
         sentence = str(error).split("\n\n", 1)[0]
         raise InvalidRequestError(
@@ -89,12 +90,38 @@ def open_bucket(url: str, inside: str = "", *, tell: Callable[[str], None] = lam
         ) from None
 
 
-def read_url(url: str) -> BucketLocation:
-    """Take a URL apart. Raises ValueError, and OSError where the region of a bucket can't be looked up."""
+def _clients(location: BucketLocation, inside: str) -> Clients:
+    prefix = "/".join(part for part in (location.folder, inside) if part) or None
+    brief = {"max_retries": _RETRIES, "retry_timeout": _RETRY_MAX}
+    patient = {
+        "max_retries": _PART_RETRIES,
+        "retry_timeout": _PATIENCE,
+        "backoff": {"max_backoff": _PART_PAUSE_MAX, "base": 3},
+    }
+
+    def client(settings: dict[str, Any], retry: dict[str, Any], **timeouts: str) -> BucketStore:
+        http, retry = {**location.http, **timeouts}, {**retry, **location.retry}
+        return location.client(
+            location.bucket, prefix=prefix, client_options=http, retry_config=retry, **settings
+        )
+
+    in_bulk = {name: value for name, value in location.settings.items() if name != "disable_bulk_delete"}
+    return Clients(
+        client(location.settings, brief, timeout="1h", read_timeout=_PAUSE_MAX),
+        client(in_bulk, brief, timeout=_SENDING_MAX),
+        functools.cache(lambda: client(in_bulk, patient, timeout=_SENDING_MAX)),
+    )
+
+
+def read_url(url: str, needs: frozenset[Need] = frozenset()) -> BucketLocation:
+    """Take a URL apart, and read its credentials.
+
+    Raises ValueError, and OSError where the region of a bucket can't be looked up.
+    """
     parts = urlsplit(url)
     if not parts.netloc.rpartition("@")[2]:
         raise ValueError("it names no bucket")
-    location = _KINDS[parts.scheme](parts)
+    location = _s3(parts, needs) if parts.scheme == "s3" else _KINDS[parts.scheme](parts)
     if not location.bucket:
         raise ValueError("it names no bucket")
     return location
@@ -135,10 +162,10 @@ def _user(parts: SplitResult) -> tuple[str, str, str]:
     return unquote(name), unquote(password), unquote(host)
 
 
-def _s3(parts: SplitResult) -> BucketLocation:
+def _s3(parts: SplitResult, needs: frozenset[Need]) -> BucketLocation:
     options = _options(
         parts, "region", "scheme", "endpoint_override", "allow_bucket_creation", "tls_verify_certificates",
-        "tls_ca_file_path", "tls_ca_dir_path",
+        "tls_ca_file_path", "tls_ca_dir_path", "force_virtual_addressing",
         "allow_bucket_deletion", "allow_delayed_open", "smart_defaults",  # of no meaning here
     )  # fmt: skip
     key, secret, bucket = _user(parts)
@@ -151,12 +178,19 @@ def _s3(parts: SplitResult) -> BucketLocation:
     named = os.environ.get("AWS_ENDPOINT_URL_S3", os.environ.get("AWS_ENDPOINT_URL", ""))
     endpoint = _endpoint({"endpoint_override": named, **options})
     region = options.get("region")
+    # Amazon's hosts set AWS_REGION to their own region, which needn't be the bucket's.
+    if endpoint or Need.OWN_REGION not in needs:
+        region = region or os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION")
     if not endpoint:
         region = region or _region(bucket)
-        suffix = ".cn" if region.startswith("cn-") else ""
-        endpoint = f"{options.get('scheme', 'https')}://s3.{region}.amazonaws.com{suffix}"
+        endpoint = f"{options.get('scheme', 'https')}://{_amazon(region)}"
     if region:
         config["region"] = region
+    if _boolean(options, "force_virtual_addressing", default=False):
+        endpoint = _virtual_host(endpoint, bucket)
+        config["virtual_hosted_style_request"] = True
+    if Need.CHECKSUMS in needs:
+        config["checksum_algorithm"] = "SHA256"
     # Not `endpoint`: the client would prefer AWS_ENDPOINT_URL_S3 to the URL's own endpoint.
     config["aws_endpoint_url_s3"] = endpoint
     if endpoint.startswith("https://") and "AWS_UNSIGNED_PAYLOAD" not in os.environ:
@@ -168,9 +202,19 @@ def _s3(parts: SplitResult) -> BucketLocation:
     certificates = _certificates(options)
     if certificates:
         http["root_certificate"] = certificates
-    if _boolean(options, "allow_bucket_creation", default=False):
-        _make_bucket(parts.geturl(), bucket)
-    return BucketLocation(S3Store, bucket, _folder(parts), config, http, {})
+    makes_bucket = _boolean(options, "allow_bucket_creation", default=False)
+    return BucketLocation(S3Store, bucket, _folder(parts), config, http, {}, makes_bucket)
+
+
+def _amazon(region: str) -> str:
+    return f"s3.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
+
+
+def _virtual_host(endpoint: str, bucket: str) -> str:
+    """Return an endpoint with the bucket's name before its host. Raises ValueError."""
+    if re.fullmatch(r"[0-9.]*|.*:.*", urlsplit(endpoint).hostname or ""):
+        raise ValueError("force_virtual_addressing needs an endpoint with a host name, not an IP address")
+    return endpoint.replace("://", f"://{bucket}.", 1)
 
 
 def _region(bucket: str) -> str:
@@ -313,7 +357,6 @@ def _azure_credentials(options: dict[str, str], key: str, signature: str) -> dic
 
 
 _KINDS: Final[dict[str, Callable[[SplitResult], BucketLocation]]] = {
-    "s3": _s3,
     "gs": _gcs,
     "gcs": _gcs,
     "abfs": _azure,

@@ -1,6 +1,6 @@
 """Stores objects in a bucket: Amazon S3 and compatible services, Google Cloud Storage, or Azure Blob Storage.
 
-`BucketTarget` implements the `targets.Target` port on an `obstore` client, which `bucket_urls` builds from a
+`BucketTarget` implements the `targets.Target` port on `obstore` clients, which `bucket_urls` builds from a
 URL. Objects appear atomically: a small object is sent in one request, and a larger object as a multipart
 upload. An upload that fails or is abandoned by its writer is aborted, because services charge for the parts
 of incomplete uploads. A process that is killed during an upload leaves its parts behind, and only a lifecycle
@@ -19,101 +19,108 @@ import contextlib
 import errno
 import queue
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from obstore.exceptions import AlreadyExistsError, BaseError, PermissionDeniedError
-from obstore.store import AzureStore
+from obstore.store import AzureStore, S3Store
 
-from tallymark_runtime.object_stores.targets import MARKER, MARKER_TEXT, READ_BYTES, ColdStorageError
+from tallymark_runtime.object_stores.bucket_requests import Clients, RequestError, Requests, translated
+from tallymark_runtime.object_stores.targets import (
+    MARKER,
+    MARKER_TEXT,
+    READ_BYTES,
+    ColdStorageError,
+    NoConditionsError,
+)
 from tallymark_runtime.system.randomness import secret_bytes
 
 if TYPE_CHECKING:
-    from obstore import ObjectMeta
-    from obstore.store import GCSStore, S3Store
+    from obstore import GetOptions, GetResult, ObjectMeta
 
     from tallymark_runtime.object_stores.targets import Writer
-
-    BucketStore = AzureStore | GCSStore | S3Store
 
 PART_BYTES: Final = 8 * 1024 * 1024  # of an upload in parts; services take 10,000 parts of an object
 PARTS_MAX: Final = 2  # are sent at a time: with the part that gathers, an upload takes up to 32 MiB of memory
 _CLAIM: Final = ".claim"  # at the end of the name of an object by which a writer claims a name
-_NO_BUCKET: Final = ("NoSuchBucket", "ContainerNotFound")  # codes of errors: S3's and Google's, and Azure's
-_COLD: Final = ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated")  # S3's, and Azure's
 _OLDEST_TRIED: Final = 32  # objects of a folder that are always tried for cold storage
 _TRIES_MAX: Final = 8  # at a time
-_BAD_CREDENTIALS: Final = (
-    "SignatureDoesNotMatch",
-    "InvalidAccessKeyId",
-    "ExpiredToken",
-    "AuthenticationFailed",
-)
-
-
-def missing_bucket(name: str) -> str:
-    """Return the error text for a missing bucket, or container in Azure."""
-    return f"there is no bucket or container {name!r}: it has to be created first, unless the name is wrong"
-
-
-@contextlib.contextmanager
-def _reached(store: BucketStore, name: str = "") -> Iterator[None]:
-    """Turn errors of the client into OSError, with the sentence for people only."""
-    try:
-        yield
-    except (FileNotFoundError, BaseError, ValueError) as error:
-        sentence = str(error).split("\n\nDebug source:", 1)[0].strip()
-        if any(f"<Code>{code}</Code>" in sentence for code in _NO_BUCKET):
-            config: Mapping[str, object] = store.config
-            bucket = config.get("bucket") or config.get("container_name")
-            raise OSError(missing_bucket(str(bucket))) from None
-        if any(f"<Code>{code}</Code>" in sentence for code in _COLD):
-            raise ColdStorageError(name) from None
-        if isinstance(error, FileNotFoundError):
-            raise FileNotFoundError(errno.ENOENT, sentence) from None
-        if any(f"<Code>{code}</Code>" in sentence for code in _BAD_CREDENTIALS):
-            sentence = f"the object store refuses the credentials: {sentence}"
-        elif "error sending request" in sentence:
-            sentence = f"the object store can't be reached: {sentence}"
-        raise OSError(sentence) from error
+_UNSUPPORTED: Final = (400, 405, 501)  # the statuses for a header that a service doesn't know
 
 
 class BucketTarget:
     """A location in a bucket.
 
     Args:
-        store: a client whose names begin there.
-        sending: a client for the same location that waits longer for an answer: it sends contents, and
-            bulk deletions.
+        requests: reaches that location.
         tell: told in a sentence if the service knows no conditional writes.
     """
 
-    def __init__(
-        self, store: BucketStore, sending: BucketStore, *, tell: Callable[[str], None] = lambda _: None
-    ) -> None:
-        self._store = store
-        self._sending = sending
+    def __init__(self, requests: Requests, *, tell: Callable[[str], None] = lambda _: None) -> None:
+        self._requests = requests
         self._tell = tell
         self._heeds_conditions: bool | None = None  # None: not tried yet
+        self._has_written = False
 
     def size(self, name: str) -> int | None:
         """Return the size of an object; None where there is none."""
         try:
-            with _reached(self._store):
-                return int(self._store.head(name)["size"])
+            return self._ask_for(name, lambda clients: clients.asking.head(name))["size"]
         except FileNotFoundError:
             return None
-        except OSError as error:
-            if not isinstance(error.__cause__, PermissionDeniedError):
+
+    def _ask_for[T](self, name: str, request: Callable[[Clients], T]) -> T:
+        """Make a request about an object. Raises FileNotFoundError if it is missing, or another OSError.
+
+        A service may refuse to say that an object is missing to a key that may not list the whole bucket.
+        Then the folder's listing decides, which fails too if the key is refused altogether.
+        """
+        try:
+            return self._requests.make(request, name, may_be_hidden=True)
+        except RequestError as error:
+            if not error.is_unexplained:
                 raise
-        # S3 refuses to say that an object is missing to a key that may not list the whole bucket.
-        found = self._list(name.rpartition("/")[0]).get(name)
-        return None if found is None else found["size"]
+        if name not in self._list(name.rpartition("/")[0]):
+            raise FileNotFoundError(errno.ENOENT, "there is no such object", name)
+        return self._requests.make(request, name)  # the object or the credentials may be new
+
+    # ------------------------------------------------------------ writing
 
     def create(self, name: str) -> Writer:
         """Begin an object."""
-        return _BucketWriter(self._sending, name)
+        return _BucketWriter(partial(self._replace, name), partial(self._begin_upload, name))
+
+    def _put(self, name: str, data: bytes, *, if_absent: bool = False) -> None:
+        self._requests.make(
+            lambda clients: clients.sending.put(
+                name, data, mode="create" if if_absent else "overwrite", use_multipart=False
+            ),
+            name,
+        )
+        self._has_written = True
+
+    def _replace(self, name: str, data: bytes) -> None:
+        try:
+            self._put(name, data)
+        except ColdStorageError:  # Azure writes nothing to such a name
+            self.delete(name)
+            self._put(name, data)
+
+    def _begin_upload(self, name: str) -> _Upload:
+        """Begin an upload in parts. These can't be sent again, so first find out what would refuse them."""
+        store = self._requests.clients.sending
+        if isinstance(store, S3Store) and not self._has_written:
+            with contextlib.suppress(RequestError):  # the upload has its own error, if any
+                self._put(MARKER, MARKER_TEXT)  # shows whether the bucket needs checksums
+        if isinstance(store, AzureStore):
+            try:
+                self._get(name)
+            except ColdStorageError:
+                self.delete(name)
+            except FileNotFoundError:
+                pass
+        return _Upload(self._requests, name)
 
     def add(self, name: str, data: bytes) -> bool:
         """Write an object, unless the name is taken.
@@ -132,12 +139,16 @@ class BucketTarget:
 
     def add_exclusively(self, name: str, data: bytes) -> bool:
         """Write an object on the condition that there is none. Some services ignore the condition."""
-        with _reached(self._store):
-            try:
-                self._sending.put(name, data, mode="create", use_multipart=False)
-            except AlreadyExistsError:  # also Azure's answer for a name in cold storage
-                return False
-            return True
+        try:
+            self._put(name, data, if_absent=True)
+        except FileExistsError, ColdStorageError:
+            return False
+        except RequestError as error:
+            if error.status not in _UNSUPPORTED or error.has_bad_credentials or error.is_passing:
+                raise
+            self._put(MARKER, MARKER_TEXT)  # raises if the condition wasn't the reason
+            raise NoConditionsError(str(error)) from None
+        return True
 
     def _try_conditions(self) -> bool:
         """Whether the service refuses to write the marker a second time.
@@ -149,9 +160,7 @@ class BucketTarget:
                 self.add_exclusively(MARKER, MARKER_TEXT) and self.add_exclusively(MARKER, MARKER_TEXT)
             )
         except OSError:
-            with _reached(self._store):
-                # Raises where nothing can be written.
-                self._store.put(MARKER, MARKER_TEXT, use_multipart=False)
+            self._put(MARKER, MARKER_TEXT)  # raises where nothing can be written
             return False
 
     def _claim(self, name: str, data: bytes) -> bool:
@@ -161,32 +170,34 @@ class BucketTarget:
         other's claim, and leaves the name alone. Both may do so.
         """
         claim = f"{name}.{secret_bytes(8).hex()}{_CLAIM}"
-        with _reached(self._store):
-            self._store.put(claim, b"", use_multipart=False)
+        self._put(claim, b"")
         try:
             there = self._list(name.rpartition("/")[0])
             if any(other == name or _is_claim(other, name) for other in there if other != claim):
                 return False
-            with _reached(self._store):
-                self._sending.put(name, data, use_multipart=False)
+            self._put(name, data)
             return True
         finally:
             with contextlib.suppress(OSError):  # a claim that stays only makes the name unusable
                 self.delete(claim)
+
+    # ------------------------------------------------------------ reading
 
     def read(self, name: str) -> Iterator[bytes]:
         """Return an object's bytes, piece by piece.
 
         After a broken connection the next one goes on from there.
         """
-        with _reached(self._store, name):
-            pieces = iter(self._store.get(name).stream(min_chunk_size=READ_BYTES))
+        pieces = iter(self._get(name).stream(min_chunk_size=READ_BYTES))
         while True:
-            with _reached(self._store):
+            with translated(self._requests.clients, name):
                 piece = next(pieces, None)
             if piece is None:
                 return
             yield bytes(piece)
+
+    def _get(self, name: str, options: GetOptions | None = None) -> GetResult:
+        return self._ask_for(name, lambda clients: clients.asking.get(name, options=options))
 
     def names(self, folder: str) -> list[str]:
         """Return the names in a folder."""
@@ -206,43 +217,49 @@ class BucketTarget:
         return sorted(path.removeprefix(f"{folder}/") for path in wanted - cold)
 
     def _cold_ones(self, objects: list[ObjectMeta]) -> set[str]:
-        """Return the names of those that are in cold storage, or have just been deleted."""
-
-        def is_cold(item: ObjectMeta) -> bool:
-            try:
-                _try_reading(self._store, item["path"], item["size"])
-            except FileNotFoundError:
-                return True
-            return False
-
         with ThreadPoolExecutor(_TRIES_MAX, "cold") as threads:  # an error cancels those that haven't begun
-            found = zip(objects, threads.map(is_cold, objects), strict=True)
-            return {item["path"] for item, is_found in found if is_found}
+            found = zip(objects, threads.map(self._is_cold, objects), strict=True)
+            return {item["path"] for item, is_cold in found if is_cold}
+
+    def _is_cold(self, item: ObjectMeta) -> bool:
+        """Return whether an object is in cold storage, or has just been deleted."""
+        try:
+            self._get(item["path"], {"range": (0, 1)} if item["size"] else None)
+        except FileNotFoundError:
+            return True
+        except RequestError as error:
+            if "non-partial response" not in str(error):  # HTTP allows a server to send the whole object
+                raise
+        return False
 
     def folders(self, folder: str) -> list[str]:
         """Return the names of the folders in a folder."""
-        with _reached(self._store):
-            found = self._store.list_with_delimiter(folder)["common_prefixes"]
-        return sorted(path.rstrip("/").rpartition("/")[2] for path in found)
+        found = self._requests.make(lambda clients: clients.asking.list_with_delimiter(folder))
+        return sorted(path.rstrip("/").rpartition("/")[2] for path in found["common_prefixes"])
 
     def _list(self, folder: str) -> dict[str, ObjectMeta]:
-        """Return a folder's objects, by their whole names."""
-        with _reached(self._store):
-            found = self._store.list_with_delimiter(folder)["objects"]
+        """Return a folder's objects, by their whole names. The folder "" is the target's own."""
+        found = self._requests.make(lambda clients: clients.asking.list_with_delimiter(folder))
         # An object with the folder's own name is a marker, as other programs make them for folders.
-        return {item["path"]: item for item in found if item["path"].startswith(f"{folder}/")}
+        return {item["path"]: item for item in found["objects"] if item["path"].rstrip("/") != folder}
+
+    # ------------------------------------------------------------ deleting
 
     def delete(self, name: str) -> None:
         """Remove an object."""
-        with contextlib.suppress(FileNotFoundError), _reached(self._store):
-            self._store.delete(name)
+        with contextlib.suppress(FileNotFoundError):
+            self._requests.make(lambda clients: clients.asking.delete(name), name)
 
     def delete_all(self, folder: str, names: Sequence[str]) -> None:
         """Remove objects, in bulk if the service can."""
         paths = [f"{folder}/{name}" for name in names]
-        for store in (self._sending, self._store):  # on S3, the second makes a request for each object
-            with contextlib.suppress(OSError), _reached(store):
-                store.delete(paths)
+        attempts: tuple[Callable[[Clients], None], ...] = (
+            lambda clients: clients.sending.delete(paths),
+            lambda clients: clients.asking.delete(paths),  # on S3, a request for each object
+        )
+        for attempt in attempts:
+            with contextlib.suppress(OSError), translated(self._requests.clients, folder):
+                attempt(self._requests.clients)
                 return
         for path in paths:  # Google and Azure stop at an object that is missing
             self.delete(path)
@@ -267,37 +284,16 @@ def _by_likelihood(objects: list[ObjectMeta]) -> tuple[list[ObjectMeta], list[Ob
     return likeliest, others
 
 
-def _try_reading(store: BucketStore, name: str, size: int) -> None:
-    """Ask for an object's first byte. Raises as `read`."""
-    with _reached(store, name):
-        try:
-            store.get(name, options={"range": (0, 1)} if size else {})
-        except BaseError as error:
-            if "non-partial response" not in str(error):  # HTTP allows a server to send the whole object
-                raise
-
-
-def _delete_if_cold(store: BucketStore, name: str) -> None:
-    """Make way for an object. Azure writes no block to a name in cold storage."""
-    try:
-        with _reached(store, name):
-            store.get(name)
-    except ColdStorageError:
-        with contextlib.suppress(FileNotFoundError), _reached(store):
-            store.delete(name)
-    except FileNotFoundError:
-        pass
-
-
 class _BucketWriter:
     """Gathers an object, and sends it in parts once it is larger than one of them."""
 
-    def __init__(self, store: BucketStore, name: str) -> None:
-        self._store = store
-        self._name = name
+    def __init__(self, put: Callable[[bytes], None], begin_upload: Callable[[], _Upload]) -> None:
+        self._put = put
+        self._begin_upload = begin_upload
         self._gathered: list[bytes] = []
         self._bytes = 0
         self._upload: _Upload | None = None
+        self._is_given_up = False
 
     def write(self, data: bytes) -> None:
         if self._upload is not None:
@@ -306,9 +302,10 @@ class _BucketWriter:
         self._gathered.append(data)
         self._bytes += len(data)
         if self._bytes > PART_BYTES:
-            if isinstance(self._store, AzureStore):  # the parts can't be sent a second time
-                _delete_if_cold(self._store, self._name)
-            self._upload = _Upload(self._store, self._name)
+            self._upload = self._begin_upload()
+            if self._is_given_up:  # by another thread, while the upload began
+                self._upload.give_up()
+                raise OSError(errno.ECANCELED, "the upload was abandoned")
             for piece in self._gathered:
                 self._upload.send(piece)
             self._gathered.clear()
@@ -316,18 +313,11 @@ class _BucketWriter:
     def commit(self) -> None:
         if self._upload is not None:
             self._upload.complete()
-            return
-        try:
-            self._put()
-        except ColdStorageError:
-            _delete_if_cold(self._store, self._name)
-            self._put()
-
-    def _put(self) -> None:
-        with _reached(self._store, self._name):
-            self._store.put(self._name, b"".join(self._gathered), use_multipart=False)
+        else:
+            self._put(b"".join(self._gathered))
 
     def abort(self) -> None:
+        self._is_given_up = True
         self._gathered.clear()
         if self._upload is not None:
             self._upload.give_up()
@@ -343,8 +333,9 @@ class _Upload:
     `give_up` may be called while another thread waits in `send`, which then returns or raises OSError.
     """
 
-    def __init__(self, store: BucketStore, name: str) -> None:
-        self._store = store
+    def __init__(self, requests: Requests, name: str) -> None:
+        self._requests = requests
+        self._clients = requests.clients
         self._name = name
         self._pieces: queue.Queue[bytes | None] = queue.Queue(maxsize=1)  # None: there are no more
         self._is_given_up = False
@@ -355,7 +346,7 @@ class _Upload:
     def _run(self) -> None:
         try:
             # The client aborts the upload at any error, also at an error that `_take` raises.
-            self._store.put(
+            self._clients.uploading().put(
                 self._name,
                 self._take(),
                 use_multipart=True,
@@ -403,6 +394,11 @@ class _Upload:
     def _raise(self) -> None:
         if isinstance(self._error, _GivenUpError):
             raise OSError(errno.ECANCELED, "the upload was abandoned")
-        if self._error is not None:
-            with _reached(self._store):
+        if self._error is None:
+            return
+        try:
+            with translated(self._clients, self._name):
                 raise self._error
+        except RequestError as error:
+            self._requests.adapt(self._clients, error)  # for the next upload
+            raise

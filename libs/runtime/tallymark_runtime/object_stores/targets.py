@@ -37,6 +37,10 @@ class ColdStorageError(FileNotFoundError):
         super().__init__(errno.ENOENT, "the object is in cold storage", name)
 
 
+class NoConditionsError(OSError):
+    """A service refuses a write because it has a condition."""
+
+
 class Writer(Protocol):
     """Writes one object."""
 
@@ -100,7 +104,10 @@ class ConditionalTarget(Target, Protocol):
     """A target that can be a log with one writer."""
 
     def add_exclusively(self, name: str, data: bytes) -> bool:
-        """Like `add`, in one atomic step: a name is either free, or has its whole object."""
+        """Like `add`, in one atomic step: a name is either free, or has its whole object.
+
+        Raises NoConditionsError, or another OSError.
+        """
         ...
 
     def folders(self, folder: str) -> list[str]:

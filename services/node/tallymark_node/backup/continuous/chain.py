@@ -15,7 +15,13 @@ from tallymark_node.backup.continuous import increments
 from tallymark_node.backup.continuous.increments import PER_FOLDER, Increment, Part
 from tallymark_node.backup.format_marks import INCREMENTS, MARK_MILLION
 from tallymark_protocol.errors import InvalidRequestError
-from tallymark_runtime.object_stores.targets import MARKER, MARKER_TEXT, ColdStorageError, ConditionalTarget
+from tallymark_runtime.object_stores.targets import (
+    MARKER,
+    MARKER_TEXT,
+    ColdStorageError,
+    ConditionalTarget,
+    NoConditionsError,
+)
 from tallymark_runtime.system.tasks import stop_tasks
 from tallymark_store.engine.ports import Offload
 
@@ -103,12 +109,22 @@ class Chain:
             return await self.request(lambda: b"".join(self.target.read(name))) == data
         except ColdStorageError:
             return False  # too old to be that attempt
+        except FileNotFoundError:
+            raise OSError(
+                errno.EAGAIN, f"the bucket has refused {name} as taken, but hasn't got it"
+            ) from None
 
     async def check_conditions(self) -> None:
-        """Raise InvalidRequestError if the bucket lets two writers create the same object."""
-        for _ in range(2):
-            if not await self.request(self.target.add_exclusively, MARKER, MARKER_TEXT):
-                return
+        """Raise InvalidRequestError if the bucket ignores or refuses conditional writes."""
+        try:
+            for _ in range(2):
+                if not await self.request(self.target.add_exclusively, MARKER, MARKER_TEXT):
+                    return
+        except NoConditionsError as error:
+            raise InvalidRequestError(
+                "the bucket of backup_url refuses conditional writes (If-None-Match), which keep two servers "
+                f"from overwriting each other's data: choose another service. Its answer: {error}"
+            ) from None
         raise InvalidRequestError(
             "the bucket of backup_url ignores conditional writes (If-None-Match), so two servers could "
             "overwrite each other's data: upgrade its server, or choose another service"
