@@ -102,7 +102,7 @@ test-posix: $(VENV)/.test etcd network core ## the quick tests and 25 kills unde
 test-part: $(VENV)/.test etcd core ## the tests in TESTS=…, up to the tier `long`
 	$(PYTEST) $(BY_FILE) -n $(or $(WORKERS),2) $(TESTS) --tier $(or $(TIER),quick,ci,long)
 
-test-tools: $(VENV)/.test $(VENV)/.docs etcd proxies seaweedfs network systemd browser node compiler peers aarch64 go-cache otel monitors hosts releases core ## install all that the tiers `ci` and `long` need outside containers
+test-tools: $(VENV)/.test $(VENV)/.docs etcd proxies seaweedfs object-stores network systemd browser node compiler peers aarch64 go-cache otel monitors hosts releases core ## install all that the tiers `ci` and `long` need outside containers
 
 catching-seeds: $(VENV)/.test core compiler ## note for each deliberate defect a seed that catches it, which its test tries first
 	TALLYMARK_RECORD_SEEDS=1 $(PYTEST) -n $(or $(WORKERS),2) tests/sim -k is_caught
@@ -159,6 +159,10 @@ proxies: nginx ## install haproxy, Caddy, Traefik and curl too, for the long tes
 seaweedfs: ## install SeaweedFS, the S3 server of the long tests and of `make bench-bucket`
 	@.ci/install-seaweedfs
 
+.PHONY: object-stores
+object-stores: .tools/azurite/.done ## install MinIO and Azurite, against which the long tests check object stores
+	@.ci/install-minio
+
 network: ## install what tests of cut networks need, where it isn't there
 	@.ci/install-network
 
@@ -167,7 +171,8 @@ browser: .tools/screens/.done ## install Chromium, in which tests look at the sc
 
 .tools/screens/.done: tests/screens/package.json
 .tools/javascript/.done: tools/javascript/package.json
-.tools/screens/.done .tools/javascript/.done:
+.tools/azurite/.done: libs/runtime/tests/package.json
+.tools/screens/.done .tools/javascript/.done .tools/azurite/.done:
 	@.ci/install-node
 	@echo "installing the packages of $<"
 	@rm -rf $(@D) && mkdir -p $(@D) && cp $< $(@D)

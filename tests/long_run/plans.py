@@ -35,10 +35,11 @@ SIM, CONTAINERS, POSIX, STRIPE_YEAR = (
 TOOLS = {
     "benchmarks": ["peers", "seaweedfs"],
     "libs/core": ["compiler", "aarch64"],
+    "libs/runtime": ["object-stores"],
     "services/node": ["systemd"],
     "tests/clients": ["node", "go-cache", "otel", "aarch64"],
     "tests/hosts": ["hosts"],
-    "tests/integration": ["network", "releases", "seaweedfs"],
+    "tests/integration": ["network", "releases", "seaweedfs", "object-stores"],
     "tests/models": ["node", "monitors", "clients"],
     "tests/scenarios": ["node", "proxies"],
     "tests/screens": ["browser"],
@@ -51,7 +52,7 @@ RESPONSE_TIMES = "tests/integration, response times"
 # modules out of the folders that would be too long for one part.
 SPLITS = {
     RESPONSE_TIMES: ["test_cluster_archive.py", "test_greedy_callers.py"],
-    "tests/integration, bucket": ["test_bucket.py"],
+    "tests/integration, bucket": ["test_bucket.py", "test_bucket_services.py"],
     "tests/integration, clusters": ["test_cluster_*", "test_moves.py", "test_upgrade.py"],
     "tests/integration, damaged clusters": ["test_damaged_cluster.py"],
     "tests/integration, damaged servers": ["test_damaged_server.py"],

@@ -17,6 +17,7 @@ from tallymark_runtime.object_stores import buckets
 from tallymark_runtime.object_stores.targets import (
     READ_BYTES,
     ArrowTarget,
+    ConditionalTarget,
     FolderTarget,
     MemoryTarget,
     Target,
@@ -24,6 +25,9 @@ from tallymark_runtime.object_stores.targets import (
 from tallymark_runtime.object_stores.urls import open_target
 
 MOTO = pytest.param("moto", marks=pytest.mark.ci)  # its import and start take a second
+REAL = [pytest.param(name, marks=pytest.mark.long) for name in ("minio", "azurite")]
+
+pytestmark = pytest.mark.usefixtures("without_credentials")
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +43,7 @@ def moto() -> Iterator[str]:
 
 
 @pytest.fixture(
-    params=["memory", "early memory", "folder", "file URL", "arrow", MOTO, "s3", "gs", "abfs"],
+    params=["memory", "early memory", "folder", "file URL", "arrow", MOTO, *REAL, "s3", "gs", "abfs"],
 )
 def target(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -54,6 +58,9 @@ def target(
         bucket = tmp_path.name.strip("_").replace("_", "-")
         urllib.request.urlopen(urllib.request.Request(f"http://{place}/{bucket}", method="PUT")).close()
         yield open_target(f"s3://someone:something@{bucket}/folder?scheme=http&endpoint_override={place}")
+    elif request.param in ("minio", "azurite"):
+        real = request.getfixturevalue(request.param)
+        yield open_target(real.url(real.new_bucket()))
     elif request.param in ("s3", "gs", "abfs"):
         with BucketServer() as server:
             yield open_target(server.url(request.param))
@@ -115,6 +122,21 @@ def test_an_object_can_be_added_once_under_a_name(target: Target) -> None:
     assert target.names("a") == ["one"]
 
 
+@pytest.mark.ci
+@pytest.mark.parametrize("target", ["memory", "folder", *REAL, "s3", "gs", "abfs"], indirect=True)
+def test_a_target_can_be_a_log(target: ConditionalTarget) -> None:
+    """Exactly one of several writers gets each number."""
+    with ThreadPoolExecutor(4) as threads:
+        for turn in range(10):
+            name = f"log/{turn // 5}/{turn}"
+            got = list(threads.map(lambda n, name=name: target.add_exclusively(name, b"%d" % n), range(4)))
+            assert got.count(True) == 1
+            assert b"".join(target.read(name)) == b"%d" % got.index(True)
+    assert (target.folders("log"), target.folders("none")) == (["0", "1"], [])
+    target.delete_all("log/0", ["0", "missing", "1", "2"])
+    assert target.names("log/0") == ["3", "4"]
+
+
 def test_one_of_several_writers_gets_a_name_in_a_folder(tmp_path: Path) -> None:
     """A writer that died while it added an object keeps the name for good."""
     targets = [FolderTarget(tmp_path) for _ in range(8)]
@@ -128,7 +150,7 @@ def test_one_of_several_writers_gets_a_name_in_a_folder(tmp_path: Path) -> None:
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("target", ["folder", "arrow", MOTO, "s3", "gs", "abfs"], indirect=True)
+@pytest.mark.parametrize("target", ["folder", "arrow", MOTO, *REAL, "s3", "gs", "abfs"], indirect=True)
 def test_two_writers_of_one_object_leave_it_whole(target: Target) -> None:
     """The committed object stays as it is while the other writer goes on or gives up."""
     large = os.urandom(2 * READ_BYTES)
