@@ -340,12 +340,13 @@ def load_manifest(target: Target, number: int) -> Backup:
     """Return a backup's manifest.
 
     Raises:
-        RemoteProtocolError: it is damaged.
+        RemoteProtocolError: it is damaged, or in cold storage.
         OSError: it can't be read.
     """
-    data = b"".join(target.read(manifest_name(number)))
     try:
-        return decode_manifest(data)
+        return decode_manifest(b"".join(target.read(manifest_name(number))))
+    except ColdStorageError:
+        raise DamagedObjectError.of(manifest_name(number), "is in cold storage") from None
     except RemoteProtocolError as error:
         raise RemoteProtocolError(f"backup {number}: {error.message}") from None
 

@@ -23,7 +23,7 @@ from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_protocol.release import FIRST_MARKED_FORMAT
 from tallymark_runtime.cluster.records import Cluster
 from tallymark_runtime.data_format import LaterFormatError
-from tallymark_runtime.object_stores.targets import ColdStorageError, Target, write_object
+from tallymark_runtime.object_stores.targets import Target, write_object
 from tallymark_store.checkpoints import checkpoint
 from tallymark_store.engine.ports import Offload
 
@@ -161,10 +161,6 @@ def _load(target: Target, number: int) -> Backup | None:
     except RemoteProtocolError as error:
         raise _UnreadableManifestError(
             f"{error.message}; it may list any object: put an intact {name} back, or delete it"
-        ) from None
-    except ColdStorageError:
-        raise _UnreadableManifestError(
-            f"{name} is in cold storage, and may list any object: have the service restore it, or delete it"
         ) from None
     except OSError as error:
         if not isinstance(error, FileNotFoundError) or number in layout.numbers(target):

@@ -10,6 +10,7 @@ from tallymark_node.backup import layout, reuse
 from tallymark_node.backup.continuous import increments
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.increments import Increment, WriterState
+from tallymark_protocol.errors import RemoteProtocolError
 from tallymark_runtime.object_stores.targets import MemoryTarget
 
 from .backup_stand_in import STATE, StandIn, read_back
@@ -54,6 +55,16 @@ async def test_a_cold_manifest_keeps_its_objects() -> None:
         assert "00000001.json is in cold storage" in (await store.back_up_and_prune(day)).problem
     target.cold.clear()
     assert read_back(target, 1) == {STATE, MONTHS[0]}
+
+
+async def test_a_restore_names_the_backup_before_a_cold_manifest() -> None:
+    target = MemoryTarget()
+    store = StandIn(target)
+    for _ in range(2):
+        await store.back_up()
+    target.cold.add(layout.manifest_name(2))
+    with pytest.raises(RemoteProtocolError, match=r"is in cold storage.*--backup 1"):
+        layout.load_newest(target, layout.numbers(target))
 
 
 async def test_a_cold_increment_is_still_the_newest() -> None:
