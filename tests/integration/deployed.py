@@ -19,8 +19,8 @@ PROGRAM = [sys.executable, "-m", "tallymark_node.main"]
 class Deployed(RoleProcess):
     """One server with its volume. The file `definitions` stands for that of its image."""
 
-    def __init__(self, folder, definitions):
-        self.host, self.port = own_host(), own_port(7080)
+    def __init__(self, folder, definitions, port=7080):
+        self.host, self.port = own_host(), own_port(port)
         super().__init__("", "serve", f"{self.host}:{own_port(7001)}", log=folder / "serve.log", settings={})
         self.url, self.data = f"http://{self.host}:{self.port}", folder / "data"
         self.definitions = folder / "image.toml"

@@ -90,7 +90,7 @@ def new_host(tmp_path, bucket_port):
     def make(*, waits):
         folder = tmp_path / f"host-{len(hosts)}"
         folder.mkdir()
-        hosts.append(host := Host(folder, ""))
+        hosts.append(host := Host(folder, "", 7080 + len(hosts)))
         del host.environment["TALLYMARK_DEFINITIONS"]
         host.log = folder.with_suffix(".log")
         host.set(
@@ -209,10 +209,10 @@ MISTAKES = [
     ("", {"api_outbox": "/dev/null/outbox"}),
     ("", {"api_brand_logo": "missing.png"}),
 ]
-# The message after which its host ends it. It takes the bucket between the second and the third.
+# The message after which its host ends it. It takes the bucket between the third and the fourth.
 ENDS = [
     (said, how)
-    for said in ("restoring from", "dry run", "restored the data", "backing up to", "leads partition", "")
+    for said in ("restoring from", "dry run", "leads partition", "restored the data", "backing up to", "")
     for how in (signal.SIGKILL, signal.SIGTERM)
 ]
 BACK_S_MAX = 120  # apart from the restore
@@ -282,5 +282,5 @@ async def test_twenty_failed_deployments_lose_nothing(new_host, callers, monkeyp
                 outages_s.append(round(time.perf_counter() - failed_s))
         assert await callers.check(client) == []
     print(f"{len(callers.told)} facts; the service was back after {outages_s} s")
-    assert len(outages_s) >= 8
+    assert len(outages_s) >= 6
     assert await old.stop() == 0

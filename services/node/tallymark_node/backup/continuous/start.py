@@ -344,17 +344,10 @@ class Start:
             keys = await replay.up_to(newest)
             await self._dry_run_on(disk, partial(self._finish_copy, new, keys, contents))
             # The server that is being replaced refuses all calls during the last catching up.
-            later = await self._chain.newest()
-            if later and later.contents and later.contents.base == contents.base:
-                await replay.up_to(later)
+            await _catch_up(replay, contents.base, await self._chain.newest())
             claim = await writer.claim()
             assert claim.contents is not None, "the rule has checked it"
-            try:
-                keys = await replay.up_to(claim)
-            except RemoteProtocolError:
-                if claim.contents.base != contents.base:  # a gap lies before the new base
-                    raise _BucketChangedError from None
-                raise
+            keys = await _catch_up(replay, contents.base, claim)
             new.end_log(disk, wal)
         self._directory.publish(self._image_of(new, keys, claim.contents))
         self._is_whole = not restorer.lacking
@@ -396,6 +389,18 @@ class Start:
         )
         await questions.report_lacking(self._chain, base, objects, self._rng)
         await questions.wait_silent(self._chain, self._rng, is_settled)
+
+
+async def _catch_up(replay: Replay, base: Base, last: Increment | None) -> list[KeyValue]:
+    """Go on with a replay that began at `base`, and return the keys. Raises _BucketChangedError."""
+    if last is None or last.contents is None:
+        raise _BucketChangedError
+    try:
+        return await replay.up_to(last)
+    except RemoteProtocolError:
+        if last.contents.base != base:  # a gap lies before the new base
+            raise _BucketChangedError from None
+        raise
 
 
 def check_secret(contents: Contents | None, secrets: Sequence[str]) -> None:
