@@ -87,7 +87,7 @@ async def test_sign_in_and_customer_links_work_under_any_name(tmp_path):
         assert WARNING not in await page.text_with("417")
         await page.click("Create a link")
         await page.text_with("Usage of acme")
-        link = await page.run("document.querySelector('a[href^=\"/customer\"]').href")
+        link = await page.run("document.querySelector('a[href^=\"customer\"]').href")
         assert link.startswith(f"{base}/customer#token=")
         assert (await page.call("Network.getCookies"))["cookies"] == []
         assert "Sign in" in await page.click("Sign out")

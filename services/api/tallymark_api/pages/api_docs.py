@@ -27,7 +27,7 @@ def docs_page(document: dict[str, Any]) -> str:
     parts = [
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content='width=device-width'>",
         f"<title>Tallymark API</title><style>{_STYLE}</style><h1>Tallymark API</h1>",
-        "<p>The same as a document for programs: <a href=/openapi.json>openapi.json</a> (OpenAPI 3.1). ",
+        "<p>The same as a document for programs: <a href=openapi.json>openapi.json</a> (OpenAPI 3.1). ",
         "Errors are <code>application/problem+json</code>.</p>",
     ]
     for path, methods in document["paths"].items():

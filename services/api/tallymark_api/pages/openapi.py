@@ -87,6 +87,7 @@ def describe(routes: list[Route], version: str) -> dict[str, Any]:
             "description": "Usage metering that counts exactly.",
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
+        "servers": [{"url": "."}],  # the document's own folder, which may be a path of a proxy
         "paths": paths,
         "components": {"schemas": components, "securitySchemes": {"key": _BEARER}},
         "security": [{"key": []}, {}],  # a cluster may ask for no key

@@ -2,10 +2,14 @@
 
 The content security policy lets browsers load resources only from this server, and blocks markup injected
 through text. Only the customer's page can be framed by other sites, and only if the operator allows it.
+
+A proxy may serve all files under a path that the server doesn't know, so every URL in them is relative.
 """
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import json
 import posixpath
 import re
@@ -27,6 +31,7 @@ _SECURITY: Final = (
 _PATHS: Final = {"index.html": "/", "customer.html": "/customer"}
 _SCRIPTS: Final = {"index.html": "main.js", "customer.html": "customer.js"}
 _MODULES: Final = b"<!-- MODULES -->"
+_INLINE: Final = re.compile(rb"<script>(.*?)</script>", re.DOTALL)
 _RIGHTS: Final = b"{/* RIGHTS */}"
 _TEST_CLOCK: Final = b'<meta name="test-clock">\n'
 _IMPORT: Final = re.compile(rb'^import .* from "(\.[a-z./]+\.js)";$', re.MULTILINE)
@@ -59,7 +64,7 @@ def screen_files(
     contents["admin/keys.js"] = contents["admin/keys.js"].replace(_RIGHTS, rights.encode())
     brand = [
         f":root {{ --tallymark-accent: {color}; }}" if color else "",
-        '.logo { content: url("/screens/logo"); display: block; }' if logo else "",
+        '.logo { content: url("logo"); display: block; }' if logo else "",
     ]
     contents["customer.css"] += "\n".join(brand).encode()
     found = {"/screens/logo": (*_picture(Path(logo)), _SECURITY + "'none'")} if logo else {}
@@ -71,8 +76,15 @@ def screen_files(
             content = content.replace(
                 _MODULES, _TEST_CLOCK * has_test_clock + _preloads(contents, _SCRIPTS[name])
             )
+            security = security.replace("script-src", f"script-src{_inline_sources(content)}")
         found[_PATHS.get(name, f"/screens/{name}")] = (_TYPES[name.rpartition(".")[2]], content, security)
     return found
+
+
+def _inline_sources(page: bytes) -> str:
+    """Return what lets a content security policy allow exactly the inline scripts of a page."""
+    digests = (base64.b64encode(hashlib.sha256(script).digest()) for script in _INLINE.findall(page))
+    return "".join(f" 'sha256-{digest.decode()}'" for digest in digests)
 
 
 def _read(folder: Traversable, prefix: str = "") -> dict[str, bytes]:
@@ -132,4 +144,4 @@ def _preloads(contents: dict[str, bytes], script: str) -> bytes:
     if b"await import(" in contents[script]:
         # The screens are in folders. The customer page's modules aren't, and would load the component too.
         needed += sorted({name for name in contents if name.endswith(".js") and "/" in name} - {*needed})
-    return "\n".join(f'<link rel="modulepreload" href="/screens/{name}">' for name in needed[1:]).encode()
+    return "\n".join(f'<link rel="modulepreload" href="screens/{name}">' for name in needed[1:]).encode()

@@ -76,7 +76,7 @@ function header(screen) {
   names);
   return h("header", {},
     h("button", { type: "button", class: "skip", click: () => document.querySelector("main").focus() }, "Skip to the figures"),
-    h("a", { class: "name", href: "#/overview" }, h("img", { src: "/screens/icon.svg", alt: "" }), "Tallymark"),
+    h("a", { class: "name", href: "#/overview" }, h("img", { src: "screens/icon.svg", alt: "" }), "Tallymark"),
     find,
     h("button", { type: "button", class: "menu", "aria-expanded": "false", click: ({ target }) => target.setAttribute("aria-expanded", target.ariaExpanded !== "true") }, "Menu"),
     h("nav", { "aria-label": "Screens" }, NAMES.map((group, number) => group.map(([name, text], index) =>
@@ -91,7 +91,7 @@ function signOut() {
 
 function signIn(reason) {
   return h("main", { class: "sign-in" }, h("section", {},
-    h("img", { src: "/screens/icon.svg", alt: "" }),
+    h("img", { src: "screens/icon.svg", alt: "" }),
     h("h1", {}, "Sign in"),
     h("p", { class: key.get() ? "bad" : "soft" }, key.get() ? reason : "This cluster requires a key. Use its admin key, or create a key with tallymark keys create."),
     h("form", { submit: (event) => {

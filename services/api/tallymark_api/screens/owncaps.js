@@ -1,6 +1,6 @@
 // The customer page's forms, with which a customer sets, changes and removes their own caps.
 
-import { Wording, h, patch, settingOf } from "/tallymark-usage.js";
+import { Wording, h, patch, settingOf } from "../tallymark-usage.js";
 
 const BUDGET = "overage_budget"; // the code of a budget that the page creates
 const PAYABLE = "Work that is under way, or is reported later, can exceed the budget, and is still charged.";
@@ -75,8 +75,8 @@ async function submit(event, usage, account, { feature, state, capOf }, said) {
   outcome.textContent = said.textContent = "";
   const isRemoved = event.submitter?.value === "remove";
   const refusal = isRemoved
-    ? await send(usage.token, "POST", "/v1/caps/remove", { account, feature, code: state.cap.code, temporary: Boolean(state.expires_at) })
-    : await send(usage.token, "PUT", "/v1/caps", { account, feature, cap: capOf(Object.fromEntries(new FormData(form))), expires_at: state?.expires_at });
+    ? await send(usage.token, "POST", "v1/caps/remove", { account, feature, code: state.cap.code, temporary: Boolean(state.expires_at) })
+    : await send(usage.token, "PUT", "v1/caps", { account, feature, cap: capOf(Object.fromEntries(new FormData(form))), expires_at: state?.expires_at });
   if (refusal) {
     outcome.textContent = refusal;
     return;

@@ -3,7 +3,10 @@
 import { followClock } from "./clock.js";
 import { learn } from "./names.js";
 
-const KEY = "tallymark-key";
+/** The server's URL without a final slash. It has a path if a proxy serves it under one. */
+export const SERVER = new URL("../..", import.meta.url).href.slice(0, -1);
+
+const KEY = `tallymark-key${SERVER.slice(location.origin.length)}`; // another path may have another server
 const ANSWER_MS = 60_000; // longer than the server lets a request wait for its turn and its answer
 
 /** A refused or failed request. `status` 401: a key is needed. */
@@ -33,7 +36,7 @@ export const key = {
 function addressOf(path, parameters) {
   const query = new URLSearchParams(Object.entries(parameters)
     .flatMap(([name, values]) => [values ?? []].flat().map((value) => [name, value])));
-  return `${path}${query.size ? `?${query}` : ""}`;
+  return `${SERVER}${path}${query.size ? `?${query}` : ""}`;
 }
 
 const headers = () => (key.get() ? { Authorization: `Bearer ${key.get()}` } : {});

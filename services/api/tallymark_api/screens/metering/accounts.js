@@ -75,7 +75,7 @@ function ownPage(name, features, mayCredit) {
     mayCredit && features.length > 0 && h("div", { class: "row" }, setsCaps),
     act("Create a link", async () => {
       const { token } = await ask("/v1/tokens", {}, { method: "POST", document: { account: name, expires_in: 86_400, sets_caps: setsCaps.control.checked } });
-      made.replaceChildren(h("a", { href: `/customer#${new URLSearchParams({ token })}` }, `Usage of ${name}`));
+      made.replaceChildren(h("a", { href: `customer#${new URLSearchParams({ token })}` }, `Usage of ${name}`));
     }), made);
 }
 

@@ -1,6 +1,6 @@
 // Sends a test event to this server: by a click, or as a snippet for a shell or a program.
 
-import { key } from "../common/api.js";
+import { SERVER, key } from "../common/api.js";
 import { h, link } from "../common/elements.js";
 import { choicesOf } from "../common/names.js";
 import { asking, changing } from "../common/parts.js";
@@ -15,11 +15,11 @@ const spaced = (body) => JSON.stringify(body, null, 1).replace(/\n */g, " ").rep
 
 // The documents have codes of metrics and no other text of users, and a code has no quotes. The key itself is never shown.
 const LANGUAGES = {
-  curl: (requests, hasKey) => requests.map(([path, body]) => `curl ${location.origin}${path}${hasKey ? ' -H "Authorization: Bearer $TALLYMARK_KEY"' : ""} -d '${spaced(body)}'`),
+  curl: (requests, hasKey) => requests.map(([path, body]) => `curl ${SERVER}${path}${hasKey ? ' -H "Authorization: Bearer $TALLYMARK_KEY"' : ""} -d '${spaced(body)}'`),
   Python: (requests, hasKey) => [`import json${hasKey ? ", os" : ""}`, "from urllib.request import Request, urlopen", "",
-    ...requests.map(([path, body]) => `urlopen(Request("${location.origin}${path}", json.dumps(${spaced(body)}).encode()${hasKey ? ', {"Authorization": "Bearer " + os.environ["TALLYMARK_KEY"]}' : ""}))`)],
+    ...requests.map(([path, body]) => `urlopen(Request("${SERVER}${path}", json.dumps(${spaced(body)}).encode()${hasKey ? ', {"Authorization": "Bearer " + os.environ["TALLYMARK_KEY"]}' : ""}))`)],
   JavaScript: (requests, hasKey) => requests.map(([path, body]) =>
-    `await fetch("${location.origin}${path}", {method: "POST", ${hasKey ? 'headers: {Authorization: "Bearer " + process.env.TALLYMARK_KEY}, ' : ""}body: JSON.stringify(${spaced(body)})});`),
+    `await fetch("${SERVER}${path}", {method: "POST", ${hasKey ? 'headers: {Authorization: "Bearer " + process.env.TALLYMARK_KEY}, ' : ""}body: JSON.stringify(${spaced(body)})});`),
 };
 
 /** Returns the question whether to send the event. */
