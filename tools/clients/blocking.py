@@ -23,6 +23,7 @@ _NAMESPACES: Final = {  # the asynchronous classes in `tallymark`, by the names 
     "Operations": "cluster.operations.AsyncOperations",
     "Plans": "cluster.plans.AsyncPlans",
     "Senders": "cluster.senders.AsyncSenders",
+    "Stripe": "cluster.stripe.AsyncStripe",
     "Webhooks": "cluster.webhooks.AsyncWebhooks",
     "Adjustments": "history.adjustments.AsyncAdjustments",
     "Corrections": "history.named_corrections.AsyncCorrections",

@@ -81,6 +81,7 @@ from tallymark.blocking import (
     Features,
     Metrics,
     Senders,
+    Stripe,
     Webhooks,
 )
 from tallymark.blocking.namespaces import Adjustments, Caps, Corrections, Operations, Plans, Recharges
@@ -97,6 +98,7 @@ from tallymark.cluster.metrics import AsyncMetrics, Backfilled
 from tallymark.cluster.operations import AsyncOperations, Operation
 from tallymark.cluster.plans import AsyncPlans
 from tallymark.cluster.senders import AsyncSenders, Backlog, Sender, Unclear
+from tallymark.cluster.stripe import AsyncStripe
 from tallymark.cluster.webhooks import AsyncWebhooks, DeadLetter, DeadLetters, Webhook
 from tallymark.connections.amounts import AmountWarning
 from tallymark.history.adjustments import AsyncAdjustments, SettledAdjustments
@@ -188,6 +190,7 @@ __all__ = [
     "AsyncRecharges",
     "AsyncReservation",
     "AsyncSenders",
+    "AsyncStripe",
     "AsyncWebhooks",
     "Backdating",
     "Backfilled",
@@ -295,6 +298,7 @@ __all__ = [
     "Statement",
     "StoredEvent",
     "StoredEvents",
+    "Stripe",
     "Subscription",
     "Taken",
     "TallymarkError",

@@ -25,6 +25,7 @@ from tallymark.cluster.metrics import AsyncMetrics
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.cluster.plans import AsyncPlans
 from tallymark.cluster.senders import AsyncSenders
+from tallymark.cluster.stripe import AsyncStripe
 from tallymark.cluster.webhooks import AsyncWebhooks
 from tallymark.connections.account_numbers import NameCache
 from tallymark.connections.calls import TIMEOUT_SECONDS_MAX, closed
@@ -170,6 +171,7 @@ class AsyncClient(
         self.corrections = AsyncCorrections(self)
         self.adjustments = AsyncAdjustments(self)
         self.alerts = AsyncAlerts(self)
+        self.stripe = AsyncStripe(self)
         self.webhooks = AsyncWebhooks(self)
         self.senders = AsyncSenders(self)
         self.keys = AsyncKeys(self)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import operator
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
@@ -172,6 +172,11 @@ pay_recharge = AsyncRecharges._pay
 page_of_recharges = AsyncRecharges._page
 erasure_pages = AsyncErasureCalls._erasure_pages
 set_customers = AsyncSenders._set_customers  # can also store the customers that the API learns from Stripe
+
+
+async def create_from_file[Made](create: Callable[..., Awaitable[Made]], *terms: Any, **options: Any) -> Made:
+    """Call `senders.create` or `webhooks.create` for a definitions file, which a separate copy pauses."""
+    return await create(*terms, **options, _is_from_file=True)
 
 
 async def create_key(client: AsyncClient, seed: bytes, *terms: Any, **options: Any) -> Key:

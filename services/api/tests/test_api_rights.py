@@ -447,6 +447,9 @@ RULES = {
     "POST /v1/webhooks/{id}/redeliver": Rule(
         "m", "", "/v1/webhooks/x/redeliver", None, lambda c: c.webhooks.redeliver("x")
     ),
+    "POST /v1/webhooks/{id}/resume": Rule(
+        "m", "", "/v1/webhooks/x/resume", None, lambda c: c.webhooks.resume("x")
+    ),
     "GET /v1/senders": Rule("m", "", "", None, lambda c: c.senders.list()),
     "POST /v1/senders": Rule(
         "m",
@@ -475,6 +478,7 @@ RULES = {
     "GET /v1/revenue": Rule("r+m", ""),
     "GET /v1/stripe": Rule("m", ""),
     "POST /v1/stripe/compare": Rule("m", ""),
+    "POST /v1/stripe/resume": Rule("m", "", "", None, lambda c: c.stripe.resume()),
     "POST /v1/stripe/webhook": Rule("", "", "", {}),  # its signature is checked instead
     "GET /v1/keys": Rule("a", "", "", None, lambda c: c.keys.list()),
     "POST /v1/keys": Rule(

@@ -9,6 +9,7 @@ from tallymark.blocking.namespaces import (
     Features,
     Metrics,
     Senders,
+    Stripe,
     Webhooks,
 )
 
@@ -22,5 +23,6 @@ __all__ = [
     "Features",
     "Metrics",
     "Senders",
+    "Stripe",
     "Webhooks",
 ]

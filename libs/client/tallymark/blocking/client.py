@@ -105,6 +105,7 @@ class Client(BlockingCalls):
         self.adjustments = namespaces.Adjustments(self, self._async.adjustments)
         self.operations = namespaces.Operations(self, self._async.operations)
         self.alerts = BlockingAlerts(self, self._async.alerts)
+        self.stripe = namespaces.Stripe(self, self._async.stripe)
         self.webhooks = namespaces.Webhooks(self, self._async.webhooks)
         self.senders = namespaces.Senders(self, self._async.senders)
         self.keys = namespaces.BlockingKeys(self, self._async.keys)

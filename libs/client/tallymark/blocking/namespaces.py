@@ -11,6 +11,7 @@ from tallymark.cluster.metrics import AsyncMetrics
 from tallymark.cluster.operations import AsyncOperations
 from tallymark.cluster.plans import AsyncPlans
 from tallymark.cluster.senders import AsyncSenders
+from tallymark.cluster.stripe import AsyncStripe
 from tallymark.cluster.webhooks import AsyncWebhooks
 from tallymark.history.adjustments import AsyncAdjustments
 from tallymark.history.named_corrections import AsyncCorrections
@@ -154,6 +155,15 @@ class Senders(Namespace):
     update = blocking(AsyncSenders.update)
 
 
+class Stripe(Namespace):
+    """The server's following of Stripe: `client.stripe` of a `Client`.
+
+    The blocking version of `AsyncStripe`.
+    """
+
+    resume = blocking(AsyncStripe.resume)
+
+
 class Webhooks(Namespace):
     """Webhooks that receive alerts: `client.webhooks` of a `Client`.
 
@@ -166,6 +176,7 @@ class Webhooks(Namespace):
     get = blocking(AsyncWebhooks.get)
     list = blocking(AsyncWebhooks.list)
     redeliver = blocking(AsyncWebhooks.redeliver)
+    resume = blocking(AsyncWebhooks.resume)
 
 
 class Adjustments(Namespace):

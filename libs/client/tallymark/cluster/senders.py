@@ -145,6 +145,7 @@ class AsyncSenders:
         in_units: bool = False,
         late: Late | None = None,
         timeout: float | None = None,
+        _is_from_file: bool = False,
     ) -> Sender:
         """Create a sender that reports a metric's usage hour by hour, each unit exactly once, and return it.
 
@@ -196,6 +197,7 @@ class AsyncSenders:
             report_time=report_time or "",
             in_units=bool(in_units),
             late=late,
+            is_from_file=_is_from_file,
         )
         made = await self._change(message, timeout)
         if in_units and not made.in_units and made.kind == "stripe":

@@ -25,6 +25,7 @@ from tallymark_protocol.messages import (
     WebhookInfo,
     WebhookList,
     WebhookRedeliver,
+    WebhookResume,
     WebhooksResult,
 )
 from tallymark_protocol.periods.boundaries import from_ns
@@ -95,6 +96,7 @@ class AsyncWebhooks:
         description: str = "",
         from_start: bool = False,
         timeout: float | None = None,
+        _is_from_file: bool = False,
     ) -> Webhook:
         """Create a webhook and return it.
 
@@ -130,6 +132,7 @@ class AsyncWebhooks:
             description,
             bool(from_start),
             [str(account) for account in wished],
+            _is_from_file,
         )
         return _single(await self._call(message, WebhooksResult, timeout))
 
@@ -174,6 +177,19 @@ class AsyncWebhooks:
         message = WebhookDeadLetters(_id(webhook_id), limit)
         return dead_letters_of(await self._call(message, DeadLettersResult, timeout))
 
+    async def resume(self, webhook_id: str, *, timeout: float | None = None) -> Webhook:
+        """Resume a paused webhook, and return it. A webhook that runs stays as it is.
+
+        A separate copy posts only the alerts that it raises from now on. After the status 410, the waiting
+        alerts are posted too.
+
+        Raises:
+            NotFoundError: no webhook has this id.
+            InvalidRequestError: the webhook has too many dead letters: call `redeliver`.
+        """
+        message = WebhookResume(_id(webhook_id))
+        return _single(await self._client._call_new(message, WebhooksResult, timeout, "alerts"))
+
     async def redeliver(
         self, webhook_id: str, alert_ids: Iterable[str] | str | None = None, *, timeout: float | None = None
     ) -> Webhook:
@@ -183,7 +199,7 @@ class AsyncWebhooks:
 
         Raises:
             NotFoundError: no webhook has this id.
-            InvalidRequestError: `alert_ids` is empty.
+            InvalidRequestError: `alert_ids` is empty, or the webhook of a separate copy needs `resume`.
         """
         if alert_ids is None:
             listed = []

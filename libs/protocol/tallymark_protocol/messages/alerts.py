@@ -204,6 +204,7 @@ class WebhookCreate(Call, frozen=True, tag="webhook_create"):
     description: Text = ""
     from_start: bool = False
     accounts: LongList[Text] = []  # the accounts as the caller named them
+    is_from_file: bool = False  # whether a definitions file asks for it; in a separate copy it starts paused
 
     rule = Rule(Right.MANAGE)
 
@@ -245,6 +246,17 @@ class WebhookRedeliver(Call, frozen=True, tag="webhook_redeliver"):
     alert_ids: LongList[Text] = []  # empty: all
 
     rule = Rule(Right.MANAGE)
+
+
+class WebhookResume(Call, frozen=True, tag="webhook_resume"):
+    """End a webhook's pause. In a separate copy, only alerts from now on are posted."""
+
+    webhook_id: Text
+
+    rule = Rule(Right.MANAGE)
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.WEBHOOK_PROGRESS, self.webhook_id)
 
 
 class WebhookInfo(Message, frozen=True):

@@ -94,8 +94,10 @@ class KeyPrefix(enum.Enum):
     ACCESS = b"access/"
     KEYS = b"access/key/"
     WEBHOOKS = b"webhooks/"
+    WEBHOOK_PROGRESS = b"webhook_progress/"
     SENDERS = b"senders/"
     SENDER_CUSTOMERS = b"sender_customers/"
+    STRIPE_PAUSED = b"stripe/paused"
     TEST_CLOCK = b"test_clock"
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tallymark_protocol.messages.base import Message, Text
-from tallymark_protocol.messages.calls import Call, NodeCall, Rule
+from tallymark_protocol.messages.calls import Call, Change, KeyPrefix, NodeCall, Rule
 from tallymark_protocol.permissions import Right
 
 
@@ -199,6 +199,19 @@ class ClusterEndRestore(Call, frozen=True, tag="cluster_end_restore"):
     rule = Rule(Right.ADMIN)
 
 
+class StripeResume(Call, frozen=True, tag="stripe_resume"):
+    """Let a separate copy follow Stripe."""
+
+    rule = Rule(Right.MANAGE)
+
+    def _change(self) -> Change:
+        return Change(KeyPrefix.STRIPE_PAUSED)
+
+
+class StripeResumed(Message, frozen=True):
+    """The answer to StripeResume."""
+
+
 class StoreInfo(Message, frozen=True):
     """A store, as the cluster knows it."""
 
@@ -275,7 +288,7 @@ class ClusterInfo(Message, frozen=True):
     epoch_base: int = 0
     nodes: list[NodeInfo] = []  # empty from a gateway of 0.1.0
     backup: BackupInfo | None = None
-    warnings: list[str] = []  # of the cluster's limits that are nearly reached
+    warnings: list[str] = []  # of limits that are nearly reached, and of a pause in following Stripe
 
     @property
     def data_format(self) -> int | None:

@@ -26,6 +26,7 @@ class SenderCreate(Call, frozen=True, tag="sender_create"):
     in_units: bool = False  # whether Stripe gets decimal values, rather than scaled integers
     # "list" or "next_invoice". None: an existing sender keeps its setting, and a new sender has none.
     late: Text | None = None
+    is_from_file: bool = False  # as in WebhookCreate
 
     rule = Rule(Right.MANAGE)
 

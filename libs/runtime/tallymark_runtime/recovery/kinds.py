@@ -36,6 +36,7 @@ AWAITED: Final = (
     b"plans/",
     b"sender_customers/",
     b"senders/",
+    b"separate",
     b"sources/",
     b"test_clock",
     b"units/",

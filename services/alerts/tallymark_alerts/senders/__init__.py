@@ -48,6 +48,7 @@ from tallymark_protocol.release import VERSION
 from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.catalog import RecordCatalog
 from tallymark_runtime.cluster.records import SENDERS
+from tallymark_runtime.cluster.separate_copy import PAUSED
 from tallymark_runtime.coordinator import Coordinator, KeyValue, Put, unchanged
 from tallymark_runtime.server.handlers import Handlers, handles
 from tallymark_runtime.system.clock import Clock
@@ -240,6 +241,8 @@ class Senders:
         outlet = self._make_outlet(sender_id, sender)
         reporter: Reporter | None = None
         beside: list[asyncio.Task[None]] = []
+        # Other paused senders still read from Stripe. A separate copy's key may be production's.
+        is_silent = sender.paused == PAUSED
         try:
             while True:
                 requests, requested = self._requests, self._requested
@@ -265,11 +268,10 @@ class Senders:
                         )
                         self.running[sender_id] = reporter
                         loop = asyncio.get_running_loop()
-                        beside = [
-                            loop.create_task(self._note(sender_id, item, sender, reporter)),
-                            loop.create_task(self._follow(sender_id, reporter)),
-                        ]
-                    if reporter is not None and not problem:
+                        beside = [loop.create_task(self._note(sender_id, item, sender, reporter))]
+                        if not is_silent:
+                            beside.append(loop.create_task(self._follow(sender_id, reporter)))
+                    if reporter is not None and not problem and not is_silent:
                         corrections = await corrections_of(self._coordinator, sender.metric_code)
                         tally = await reporter.run(corrections, sender_count=len(self._senders.records))
                         if skipped := tally.unreadable.error:

@@ -71,6 +71,7 @@ from tallymark_protocol.periods.instants import Period
 from tallymark_runtime.cluster.clock_record import check_not_live
 from tallymark_runtime.cluster.late_changes import check_same, check_unchanged
 from tallymark_runtime.cluster.records import SENDERS, decode_value, feature_key, feature_of, read_cluster
+from tallymark_runtime.cluster.separate_copy import PAUSED, first_pause
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, unchanged
 from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
@@ -184,6 +185,7 @@ class SenderCalls:
             cluster_id=cluster.cluster_id,
             start_ns=start_ns,
             created_at_ns=self._clock.now_ns(),
+            paused=await first_pause(self._coordinator, is_from_file=call.is_from_file),
             report_time=call.report_time or "end",
             sends_units=sends_units,
         )
@@ -202,8 +204,8 @@ class SenderCalls:
         changes: dict[str, object] = {}
         if known.secret != sender.secret:
             # The sender may have been paused because the old secret was refused. Only a pause by a caller
-            # stays.
-            paused = known.paused if known.paused == PAUSED_BY_CALL else ""
+            # stays, or that of a separate copy.
+            paused = known.paused if known.paused in {PAUSED_BY_CALL, PAUSED} else ""
             changes = {"secret": sender.secret, "paused": paused, "retried_ns": self._clock.now_ns()}
         if call.start_ns and known.start_ns != start_ns:
             changes["start_ns"] = start_ns

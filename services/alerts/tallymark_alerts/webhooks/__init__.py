@@ -127,9 +127,10 @@ class Webhooks:
         """
         owners = self.owners
         await owners.webhooks.renew()
+        await owners.owners.renew()  # a resume ends an ownership
 
         def outboxes() -> list[tuple[Endpoint, Outbox]]:
-            return [(one, one.outbox) for one in owners.endpoints.values() if one.outbox is not None]
+            return [(one, one.outbox) for one in owners.current_endpoints() if one.outbox is not None]
 
         await poll_until(lambda: {one.webhook_id for one, _ in outboxes()} == set(owners.webhooks.records))
         return min(

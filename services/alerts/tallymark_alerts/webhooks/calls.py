@@ -3,7 +3,7 @@
 A webhook's id is derived from its URL, secret and filter, so a creation that is retried after a lost response
 finds the webhook that the first call created. Creation and deletion update the `Total` record together with
 the webhook, on the condition that no other call changed that record, so limits are never exceeded. A deletion
-also deletes the owner key, which revokes the owner's right to write.
+or a resume also deletes the owner key, which revokes the owner's right to write.
 """
 
 from __future__ import annotations
@@ -59,11 +59,13 @@ from tallymark_protocol.messages import (
     WebhookInfo,
     WebhookList,
     WebhookRedeliver,
+    WebhookResume,
     WebhooksResult,
 )
 from tallymark_protocol.values.account_names import encode_name
 from tallymark_runtime.cluster.late_changes import check_same
 from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.cluster.separate_copy import PAUSED, first_pause
 from tallymark_runtime.coordinator import Coordinator, Delete, Get, KeyValue, Put, absent, as_read, unchanged
 from tallymark_runtime.server.handlers import handles
 from tallymark_runtime.system.clock import Clock
@@ -117,7 +119,9 @@ class WebhookCalls:
         webhook_id = id_of(webhook)
         key = webhook_key(webhook_id)
         item = await self._coordinator.get(key)
-        progress = Progress({}) if item is not None or call.from_start else Progress(await self._ends())
+        positions = {} if item is not None or call.from_start else await self._ends()
+        paused = await first_pause(self._coordinator, is_from_file=call.is_from_file)
+        progress = Progress(positions, paused=paused)
         value = msgspec.msgpack.encode(webhook)
         for _ in range(_ATTEMPTS_MAX):
             if item is not None:
@@ -274,6 +278,44 @@ class WebhookCalls:
             raise NotFoundError(f"no webhook has the id {webhook_id!r}")
         return item
 
+    # ------------------------------------------------------------ resuming
+
+    @handles
+    async def resume(self, call: WebhookResume) -> WebhooksResult:
+        """End a webhook's pause, and return the webhook. A webhook that runs stays as it is.
+
+        A separate copy skips all earlier alerts: they are the original's, or were raised by a tester who
+        could rely on the pause.
+
+        Raises:
+            NotFoundError: no webhook has this id.
+            InvalidRequestError: the webhook has too many dead letters.
+            UnavailableError: the progress keeps changing, or a partition's end can't be read now.
+        """
+        key = progress_key(call.webhook_id)
+        for _ in range(_ATTEMPTS_MAX):
+            item = await self._find(call.webhook_id)
+            stored = await self._coordinator.get(key)
+            progress = _readable(Progress, stored)
+            if stored is None or progress is None or not progress.paused:
+                info = await self._info(item)
+                if info.paused:
+                    raise InvalidRequestError(f"the webhook stays paused: {info.paused}")
+                return WebhooksResult([info])
+            if progress.paused == PAUSED:
+                resumed = Progress(await self._ends())
+            else:
+                due = [msgspec.structs.replace(one, next_ns=0) for one in progress.pending]
+                resumed = msgspec.structs.replace(progress, pending=due, paused="")
+            # The next owner begins with the new progress.
+            result = await self._coordinator.txn(
+                [unchanged(stored)],
+                [Put(key, msgspec.msgpack.encode(resumed)), Delete(owner_key(call.webhook_id))],
+            )
+            if result.succeeded:
+                return WebhooksResult([await self._info(item)])
+        raise _contended()
+
     # ------------------------------------------------------------ dead letters
 
     @handles
@@ -317,9 +359,16 @@ class WebhookCalls:
 
         Raises:
             NotFoundError: no webhook has this id.
+            InvalidRequestError: the webhook is paused because the cluster is a separate copy.
             UnavailableError: other calls keep changing the letters.
         """
         item = await self._find(call.webhook_id)
+        progress = _readable(Progress, await self._coordinator.get(progress_key(call.webhook_id)))
+        if progress is not None and progress.paused == PAUSED:
+            raise InvalidRequestError(
+                "this is a separate copy, whose webhook has nothing to redeliver: to post new alerts to its "
+                f"URL, run `tallymark webhooks resume {call.webhook_id}`"
+            )
         wanted = set(call.alert_ids)
         resume = Put(request_key(call.webhook_id, None), b"")
         for _ in range(_ATTEMPTS_MAX + limits.WEBHOOK_DEAD_LETTERS_MAX // _REDELIVER_MAX):

@@ -5,7 +5,8 @@
                                                     webhook
     webhook_instances/<instance>                    `Instance`, under its lease: a process that may deliver
     webhook_owners/<id>                             `Owner`, under its lease: the process that delivers
-    webhook_progress/<id>                           `Progress`; only the owner writes it
+    webhook_progress/<id>                           `Progress`; only the owner writes it, or a resume, which
+                                                    also ends the ownership
     webhook_dead/<id>/<partition>/<position>        `Letter`
     webhook_redeliver/<id>/<partition>/<position>   a dead letter that the owner should retry; b""
     webhook_redeliver/<id>/resume                   asks the owner to resume a paused webhook; b""
@@ -40,7 +41,7 @@ WEBHOOKS: Final = KeyPrefix.WEBHOOKS.value
 TOTAL: Final = b"webhook_total"
 INSTANCES: Final = b"webhook_instances/"
 OWNERS: Final = b"webhook_owners/"
-PROGRESS: Final = b"webhook_progress/"
+PROGRESS: Final = KeyPrefix.WEBHOOK_PROGRESS.value
 LETTERS: Final = b"webhook_dead/"
 REQUESTS: Final = b"webhook_redeliver/"
 _RESUME: Final = b"resume"

@@ -89,7 +89,7 @@ class Endpoint:
 
     @property
     def is_paused(self) -> bool:
-        """Whether nothing is tried, because the endpoint is gone or there are too many dead letters."""
+        """Whether nothing is tried, because the outbox is paused or there are too many dead letters."""
         return self.outbox is not None and self._is_paused(self.outbox)
 
     def on_request(self) -> None:

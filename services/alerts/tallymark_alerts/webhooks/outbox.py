@@ -68,7 +68,7 @@ class Outbox:
     Attributes:
         positions: by partition, the position below which all alerts were read. Of a missing partition, no
             alert was read.
-        paused: if the endpoint is gone, the reason why no delivery is attempted; else "".
+        paused: why no delivery is attempted, if the endpoint is gone or in a separate copy; else "".
         letters: the number of dead letters, those not written yet included.
         last_error: the error of the last attempt; else "".
         throttle: knows whether the endpoint has asked for fewer messages.

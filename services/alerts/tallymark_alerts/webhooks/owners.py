@@ -139,6 +139,14 @@ class Owners:
         able = self._instances.able()
         return self.has_lease and self._instance == max(able, key=lambda one: _weight(one, name), default="")
 
+    def current_endpoints(self) -> list[Endpoint]:
+        """Return this instance's endpoints, without those that are about to be stopped."""
+        return [
+            one
+            for one in self.endpoints.values()
+            if one.owner_revision == self.owners.revision_of(one.webhook_id, self._instance)
+        ]
+
     async def start(self) -> None:
         """Learn the webhooks, and begin to own some."""
         for catalog in (self.webhooks, self.owners, self._instances, self._requests):

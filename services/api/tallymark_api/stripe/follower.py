@@ -1,7 +1,7 @@
 """An instance's part in following Stripe: it stores received signals, and becomes the owner if there is none.
 
 A signal is in the coordinator before Stripe gets its response, so it outlasts a crash, and any instance may
-receive it.
+receive it. In a separate copy, the owner does nothing until the pause ends, and the signals wait.
 """
 
 from __future__ import annotations
@@ -21,10 +21,11 @@ from tallymark_api.stripe.owner import Owner, SignalCatalog
 from tallymark_api.stripe.records import Cursor, Debtor, Report
 from tallymark_api.stripe.signals import event_in, subjects_of
 from tallymark_api.stripe.unpaid_invoices import GAPS, debtors
-from tallymark_protocol.errors import BackpressureError, TallymarkError, UnavailableError
+from tallymark_protocol.errors import BackpressureError, InvalidRequestError, TallymarkError, UnavailableError
 from tallymark_runtime.cluster.backup_port import NO_BACKUP, BackupPort
 from tallymark_runtime.cluster.lease import LeaseKeeper
 from tallymark_runtime.cluster.records import decode_value
+from tallymark_runtime.cluster.separate_copy import PAUSED, STRIPE_PAUSED
 from tallymark_runtime.coordinator import Coordinator, Get, Put, absent
 from tallymark_runtime.system.clock import Clock
 from tallymark_runtime.system.tasks import stop_tasks
@@ -37,6 +38,7 @@ _log = logging.getLogger(__name__)
 _LEASE_TTL_S: Final = 5.0
 _POLL_S: Final = 1.0  # between two looks at whether there is an owner
 _CATCH_UP_S: Final = 0.005
+_IS_PAUSED: Final = f"the following of Stripe is paused: {PAUSED}"
 
 
 class Status(NamedTuple):
@@ -45,6 +47,7 @@ class Status(NamedTuple):
     report: Report
     waiting: int  # the subjects that wait to be fetched
     is_comparing: bool  # whether the first comparison, or one that somebody asked for, is unfinished
+    is_paused: bool = False  # whether the cluster is a separate copy that nobody has told to follow Stripe
 
 
 class StripeFollower:
@@ -99,14 +102,20 @@ class StripeFollower:
             await self._coordinator.txn([], [Put(key, b"") for key in keys])
 
     async def ask_for_comparison(self) -> None:
-        """Have the owner compare everything. Raises UnavailableError."""
+        """Have the owner compare everything. Raises UnavailableError, or InvalidRequestError if paused."""
+        if await self._coordinator.get(STRIPE_PAUSED) is not None:
+            raise InvalidRequestError(f"{_IS_PAUSED}; see `tallymark cluster resume-stripe --help`")
         await self._coordinator.put(records.COMPARISON, b"")
 
     async def status(self) -> Status:
         """Return the status. Raises UnavailableError."""
-        read = await self._coordinator.txn([], [Get(records.REPORT), Get(records.SIGNALS, is_prefix=True)])
-        reports, signals = read.results
+        read = await self._coordinator.txn(
+            [], [Get(records.REPORT), Get(records.SIGNALS, is_prefix=True), Get(STRIPE_PAUSED)]
+        )
+        reports, signals, pauses = read.results
         is_asked = any(one.key == records.COMPARISON for one in signals)
+        if pauses:
+            return Status(Report(), len(signals) - is_asked, is_comparing=False, is_paused=True)
         report = decode_value(Report, reports[0]) if reports else Report()
         is_starting = not (report.compared_ns or report.error)
         return Status(report, len(signals) - is_asked, is_asked or is_starting)
@@ -119,15 +128,18 @@ class StripeFollower:
 
     async def debtors(self) -> tuple[list[Debtor], list[str]]:
         """Return the customers with unpaid invoices, and why some may be missing. Raises UnavailableError."""
-        gaps = [one.detail for one in (await self.status()).report.mismatches if one in GAPS]
+        status = await self.status()
+        gaps = [one.detail for one in status.report.mismatches if one in GAPS] + [
+            _IS_PAUSED
+        ] * status.is_paused
         return [*(await debtors(self._coordinator)).values()], gaps
 
     async def catch_up(self) -> None:
-        """Wait until no signal waits and no read of events is due, or following Stripe fails.
+        """Wait until no signal waits and no read of events is due, or following fails or is paused.
 
         The caller bounds the time. Raises UnavailableError.
         """
-        while (status := await self.status()).waiting and not status.report.error:  # noqa: ASYNC110
+        while (status := await self.status()).waiting and not (status.report.error or status.is_paused):  # noqa: ASYNC110
             await asyncio.sleep(_CATCH_UP_S)
         if self._owner is not None:
             await self._owner.catch_up()
@@ -157,9 +169,8 @@ class StripeFollower:
             if (
                 await self._coordinator.txn([absent(records.OWNER)], [Put(records.OWNER, b"", lease)])
             ).succeeded:
-                self._owner = Owner(self._config, client, self._reader, self._signals, keeper, self._clock)
                 async with asyncio.TaskGroup() as tasks:
-                    work = tasks.create_task(self._owner.run())
+                    work = tasks.create_task(self._follow(client, keeper))
                     _log.warning("stopped following Stripe, as the lease is lost: %s", await keeper.keep())
                     work.cancel()
         finally:
@@ -167,3 +178,13 @@ class StripeFollower:
             with suppress(TallymarkError, TimeoutError):  # then the lease runs out
                 async with asyncio.timeout(_POLL_S):
                     await self._coordinator.lease_revoke(lease)
+
+    async def _follow(self, client: AsyncClient, keeper: LeaseKeeper) -> None:
+        """Wait for the end of a separate copy's pause, and then work until cancelled."""
+        while True:
+            with suppress(TallymarkError):  # if it lasts, the lease is lost too
+                if await self._coordinator.get(STRIPE_PAUSED) is None:
+                    break
+            await asyncio.sleep(_POLL_S)
+        self._owner = Owner(self._config, client, self._reader, self._signals, keeper, self._clock)
+        await self._owner.run()

@@ -4,6 +4,7 @@ stripe/owner                      the instance that talks to Stripe; attached to
 stripe/report                     `Report`; attached to the same lease
 stripe/signals/<kind>/<id>        a subject that waits to be fetched; the owner deletes it afterwards
 stripe/signals/all                a comparison that somebody asked for
+stripe/paused                     see `tallymark_runtime.cluster.separate_copy`
 stripe/progress                   `Progress`
 stripe/cursor                     `Cursor`
 stripe/payments                   `Following`
@@ -30,8 +31,9 @@ from tallymark_api.stripe.objects import Charge
 from tallymark_api.stripe.signals import Subject
 from tallymark_protocol.model import Allowance, Term
 from tallymark_protocol.periods.instants import rfc3339
+from tallymark_runtime.cluster.separate_copy import STRIPE_OWNER
 
-OWNER: Final = b"stripe/owner"
+OWNER: Final = STRIPE_OWNER
 REPORT: Final = b"stripe/report"
 SIGNALS: Final = b"stripe/signals/"
 COMPARISON: Final = SIGNALS + b"all"

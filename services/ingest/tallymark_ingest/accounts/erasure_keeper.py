@@ -69,7 +69,7 @@ class ErasureKeeper:
         self._changed = asyncio.Event()
         self._catalog = ErasureCatalog(coordinator, lambda _: self._changed.set())
         self.erased = ErasedAccounts(self._catalog, config.partition_count, ask_leader)
-        self.listed = KeptErasureList(config.erasure_list, self.erased)
+        self.listed = KeptErasureList(config.erasure_list, self.erased, coordinator)
         self._config = config
         self._coordinator = coordinator
         self._ask_leader = ask_leader

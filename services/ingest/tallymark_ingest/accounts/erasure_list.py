@@ -9,6 +9,8 @@ from functools import partial
 from tallymark_framing.shields import shield
 from tallymark_protocol import limits
 from tallymark_protocol.errors import UnavailableError
+from tallymark_runtime.cluster.separate_copy import copy_id, own_erasure_list
+from tallymark_runtime.coordinator import Coordinator
 from tallymark_runtime.object_stores.erasure_list import add_to_list, is_listed
 from tallymark_runtime.object_stores.targets import Target, without_secrets
 from tallymark_runtime.object_stores.urls import open_target
@@ -20,8 +22,9 @@ from tallymark_runtime.system.tasks import stop_tasks
 class KeptErasureList:
     """The list at `url`; "" keeps none. Close it at the end. Its methods raise TallymarkError."""
 
-    def __init__(self, url: str, erased: ErasedAccounts) -> None:
+    def __init__(self, url: str, erased: ErasedAccounts, coordinator: Coordinator) -> None:
         self._url = url
+        self._coordinator = coordinator
         self._erased = erased
         self._completing: asyncio.Task[None] | None = None
         self._witness: int | None = None  # an account that was added to the complete list
@@ -64,8 +67,10 @@ class KeptErasureList:
                 return
 
     async def _use[T](self, work: Callable[[Target], T]) -> T:
+        copy = await copy_id(self._coordinator)
+        url = own_erasure_list(self._url, copy) if copy else self._url
         try:
-            return await asyncio.to_thread(lambda: work(open_target(self._url)))
+            return await asyncio.to_thread(lambda: work(open_target(url)))
         except OSError as error:
             raise UnavailableError(
                 f"the list of erasures at {without_secrets(self._url)} can't be written: {error}"

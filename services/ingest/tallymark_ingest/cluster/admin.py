@@ -41,6 +41,8 @@ from tallymark_protocol.messages import (
     StoreEndRestore,
     StoreInfo,
     StoreStatus,
+    StripeResume,
+    StripeResumed,
 )
 from tallymark_protocol.permissions import near_hint
 from tallymark_runtime.cluster.assignments import (
@@ -58,6 +60,7 @@ from tallymark_runtime.cluster.epochs import read_base
 from tallymark_runtime.cluster.placement import PLACEMENT, Placement, store_nodes
 from tallymark_runtime.cluster.planner import StoreNode, drained, moves, rebalanced, replaced
 from tallymark_runtime.cluster.records import CLUSTER, NODES, Cluster, Node, decode_value
+from tallymark_runtime.cluster.separate_copy import STRIPE_PAUSED, stripe_warnings
 from tallymark_runtime.coordinator.port import Coordinator, Delete, KeyValue, Operation, Put, unchanged
 from tallymark_runtime.network.peer import PeerClient
 from tallymark_runtime.recovery.records import HOW_TO_RECOVER, begin_recovery
@@ -182,7 +185,7 @@ class ClusterAdmin:
             base = (await read_base(self._coordinator)).base
             registered = [decode_value(Node, item) for item in (await self._coordinator.range(NODES)).items]
             schedule = await read_schedule(self._coordinator)
-            warnings = await self._limits.warnings()
+            warnings = [*await self._limits.warnings(), *await stripe_warnings(self._coordinator)]
         backup = (
             self._backup.info()
             if schedule is None
@@ -341,6 +344,14 @@ class ClusterAdmin:
             *(self._end_restore(item, addresses.get(item.leader, "")) for item in info.partitions)
         )
         return msgspec.structs.replace(info, partitions=list(partitions))
+
+    @handles
+    async def resume_stripe(self, _: StripeResume) -> StripeResumed:
+        """Let a separate copy follow Stripe. Raises UnavailableError."""
+        async with _coordinating():
+            if (pause := await self._coordinator.get(STRIPE_PAUSED)) is not None:
+                await self._coordinator.txn([unchanged(pause)], [Delete(STRIPE_PAUSED)])
+        return StripeResumed()
 
     async def _end_restore(self, item: PartitionInfo, address: str) -> PartitionInfo:
         if not address:

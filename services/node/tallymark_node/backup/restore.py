@@ -34,6 +34,7 @@ from tallymark_node.backup.layout import (
 )
 from tallymark_node.backup.new_cluster import NewCluster
 from tallymark_node.backup.revocations import LaterState, with_revocations
+from tallymark_node.backup.separation import separated
 from tallymark_node.backup.store_restore import DOWNLOADS_MAX, StoreRestorer
 from tallymark_node.data_folder import BACKUP_LOCK, RECOVERING, RESTORED_MOMENT, RESTORING, SET_ASIDE
 from tallymark_protocol import limits
@@ -79,7 +80,7 @@ class Restorer:
         secrets: cluster secrets to try. One must be the secret with which the backup's secrets were
             encrypted.
         drops_secrets: whether to leave out webhooks, senders and the secrets of customer tokens.
-        is_separate: as in `NewCluster`.
+        is_separate: as in `NewCluster`. Such a copy also acts on nobody (`separation`).
         skips_damaged: whether to go on without a dispensable file whose object is damaged or missing.
         erased: accounts to erase at the first start, in addition to those that the backup has as erased.
         increments: to replay after the backup.
@@ -124,6 +125,7 @@ class Restorer:
         self._segment_bytes = segment_bytes
         self._secrets = secrets
         self._drops_secrets = drops_secrets
+        self._is_separate = is_separate
         self._new = NewCluster(backup.cluster, node_id, rng, is_separate=is_separate)
         self._store = StoreRestorer(
             target,
@@ -159,7 +161,7 @@ class Restorer:
                 "once: restore a later state, or give --coordinator"
             )
         new_cluster.write_coordinator(self._work, Image(revision, 1, items))
-        if self._increments is not None and self._new.cluster.origin_id:  # a separate copy replaces nothing
+        if self._increments is not None and not self._is_separate:  # a separate copy replaces nothing
             moment = msgspec.json.encode(self._increments.last.contents)
             replace_file(RealDisk(self._work), RESTORED_MOMENT, moment)
         self._publish()
@@ -272,4 +274,6 @@ class Restorer:
     def _keys(self, stored: list[KeyValue]) -> tuple[int, list[KeyValue]]:
         """Return the new cluster's revision and keys, as `NewCluster.keys` does."""
         self.key_names = [decode_value(KeyRecord, key).name for key in stored if key.key.startswith(KEYS)]
+        if self._is_separate:
+            stored = separated(stored, self._new.cluster.lasting_id, self._revision)
         return self._new.keys(stored, self._revision)

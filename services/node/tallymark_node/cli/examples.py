@@ -174,6 +174,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "check total": ["acme api_calls --period 2026-11"],
     "check file": ["openmeter.csv --metric tokens"],
     "check statement": ["acme.json"],
+    "cluster resume-stripe": [""],
     "check stripe": ["--compare"],
     "check revenue": ["", "--period 2026-11 --accounts 10"],
     "keys create": ["shop --allow ingest,read", "acme-app --allow ingest --account acme --expires 90d"],
@@ -186,5 +187,6 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "webhooks list": [""],
     "webhooks delete": ["WEBHOOK --yes"],
     "webhooks dead-letters": ["WEBHOOK"],
+    "webhooks resume": ["WEBHOOK"],
     "webhooks redeliver": ["WEBHOOK"],
 }

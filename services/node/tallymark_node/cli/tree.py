@@ -18,7 +18,7 @@ from tallymark_node.cli.billing.export import export
 from tallymark_node.cli.billing.revenue import check_revenue
 from tallymark_node.cli.billing.senders import senders
 from tallymark_node.cli.billing.statements import statement
-from tallymark_node.cli.billing.stripe import check_stripe, stripe_stand_in
+from tallymark_node.cli.billing.stripe import check_stripe, resume_stripe, stripe_stand_in
 from tallymark_node.cli.catalog.features import features
 from tallymark_node.cli.catalog.metrics import metrics
 from tallymark_node.cli.catalog.plans import plans
@@ -109,6 +109,7 @@ _SUBCOMMANDS: Final[dict[click.Group, dict[str, click.Command]]] = {
         "operations": operations,
         "backup": backup,
         "restore": restore,
+        "resume-stripe": resume_stripe,
         "recover": recover,
         "move": move,
         "certificates": tls.commands["init"],

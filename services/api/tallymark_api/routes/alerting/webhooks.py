@@ -85,11 +85,20 @@ async def list_dead_letters(context: ApiContext, call: Call) -> Answer:
     return Answer(200, DeadLettersOut([dead_letter_out(letter, places) for letter in found], found.total))
 
 
+@ROUTES.add("POST", "/v1/webhooks/{id}/resume", {200: WebhookOut}, MANAGING)
+async def resume_webhook(context: ApiContext, call: Call) -> Answer:
+    """Resume a paused webhook.
+
+    A separate copy posts only the alerts that it raises from now on.
+    """
+    return Answer(200, convert(WebhookOut, await context.client.webhooks.resume(call.path["id"])))
+
+
 @ROUTES.add("POST", "/v1/webhooks/{id}/redeliver", {200: WebhookOut}, MANAGING)
 async def redeliver(context: ApiContext, call: Call) -> Answer:
     """Redeliver dead letters.
 
-    Also resumes a paused webhook.
+    Also resumes a paused webhook, except in a separate copy.
     """
     found = await context.client.webhooks.redeliver(call.path["id"])
     return Answer(200, convert(WebhookOut, found))

@@ -38,6 +38,7 @@ class StripeOut(msgspec.Struct, frozen=True):
     mismatches: Annotated[
         list[MismatchOut], Meta(description=f"The first {limits.STRIPE_MISMATCHES_MAX}.")
     ] = []
+    paused: bool = False  # Whether this is a separate copy, which reads nothing from Stripe until you resume.
 
 
 ROUTES = Routes()
@@ -48,7 +49,7 @@ async def get_stripe_status(context: ApiContext, _: Call) -> Answer:
     """Show what differs from Stripe."""
     if context.stripe is None:
         return Answer(200, StripeOut())
-    report, waiting, is_comparing = await context.stripe.status()
+    report, waiting, is_comparing, is_paused = await context.stripe.status()
     mismatches = [
         MismatchOut(
             one.cause,
@@ -62,7 +63,14 @@ async def get_stripe_status(context: ApiContext, _: Call) -> Answer:
     return Answer(
         200,
         StripeOut(
-            True, compared_at, is_comparing, waiting, report.error or None, report.mismatch_count, mismatches
+            True,
+            compared_at,
+            is_comparing,
+            waiting,
+            report.error or None,
+            report.mismatch_count,
+            mismatches,
+            is_paused,
         ),
     )
 
@@ -75,6 +83,16 @@ async def compare_with_stripe(context: ApiContext, _: Call) -> Answer:
     """
     await _follower(context).ask_for_comparison()
     return Answer(202)
+
+
+@ROUTES.add("POST", "/v1/stripe/resume", {204: None}, MANAGING)
+async def resume_stripe(context: ApiContext, _: Call) -> Answer:
+    """Let a separate copy follow Stripe.
+
+    Nothing changes if the following isn't paused.
+    """
+    await context.client.stripe.resume()
+    return Answer(204)
 
 
 async def receive_stripe_event(context: ApiContext, call: Call) -> Answer:

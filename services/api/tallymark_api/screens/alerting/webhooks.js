@@ -46,9 +46,18 @@ export async function webhook([id]) {
       moment(alert.triggered_at, time(alert.triggered_at, "UTC")), link(["accounts", alert.account], alert.account), alert.feature ? named("feature", alert.feature) : named("metric", alert.metric), attempts, error,
     ]), "Every alert was delivered or will be retried.")];
   };
+  const said = h("small", {}, [state(hook), hook.last_error].filter(Boolean).join(" — "));
+  const resume = opening("Resume", () => asking([], "Resume the webhook", () => ({
+    says: `Alerts are posted to ${hook.url}. A separate copy posts only those that it raises from now on.`,
+    work: async () => {
+      said.textContent = state(await changing("POST", `${path}/resume`));
+      resume.remove();
+    },
+  })));
   return [hook.url,
-    h("h1", {}, hook.url, h("small", {}, [state(hook), hook.last_error].filter(Boolean).join(" — "))),
+    h("h1", {}, hook.url, said),
     h("div", { class: "row wide" },
+      hook.paused && resume,
       act("Retry dead letters", () => ask(`${path}/redeliver`, {}, { method: "POST" })),
       sure("Delete this webhook", async () => {
         await ask(path, {}, { method: "DELETE" });

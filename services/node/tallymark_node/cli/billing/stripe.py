@@ -1,5 +1,6 @@
 """`tallymark check stripe`: show what differs from Stripe.
 
+`tallymark cluster resume-stripe`: let a separate copy follow it.
 `tallymark stripe-stand-in`: try it without a Stripe account.
 """
 
@@ -14,7 +15,8 @@ import click
 
 from tallymark_node import output
 from tallymark_node.cli.api_requests import api_option, api_url, request
-from tallymark_node.cli.common import STATUS_REFUSED, Failure, Options, client_command
+from tallymark_node.cli.common import STATUS_REFUSED, Failure, Options, client_command, connected
+from tallymark_node.cli.results import report
 
 _POLL_S: Final = 0.2
 _LOCAL_API: Final = "http://localhost:7080"
@@ -27,7 +29,7 @@ _LOCAL_API: Final = "http://localhost:7080"
 async def check_stripe(options: Options, compare: bool, api: str | None) -> int | None:
     """Show the customers and checkouts that the server couldn't match to Stripe's, and what to do about them.
 
-    Exit status: 1 if something differs, or if the server can't read from Stripe.
+    Exit status: 1 if something differs, or if the server can't or may not read from Stripe.
     """
     api = api or await api_url(options, otherwise=_LOCAL_API)
     if compare:
@@ -43,7 +45,8 @@ async def check_stripe(options: Options, compare: bool, api: str | None) -> int 
         _show(found)
     else:
         output.line("the server doesn't follow Stripe: set stripe_key and stripe_webhook_secret")
-    return STATUS_REFUSED if found["mismatch_count"] or found["error"] or not found["configured"] else None
+    is_following = found["configured"] and not found["error"] and not found.get("paused")
+    return None if is_following and not found["mismatch_count"] else STATUS_REFUSED
 
 
 def _show(found: dict[str, Any]) -> None:
@@ -59,6 +62,8 @@ def _show(found: dict[str, Any]) -> None:
             ("mismatches", f"{found['mismatch_count']:,}"),
         ]
     )
+    if found.get("paused"):  # an earlier release has no such field
+        output.line("attention: paused in this separate copy; see `tallymark cluster resume-stripe --help`")
     if found["error"]:
         output.line(f"attention: {output.printable(found['error'])}")
     for one in found["mismatches"]:
@@ -66,6 +71,19 @@ def _show(found: dict[str, Any]) -> None:
         output.safe_line(f"{', '.join(names)}: {one['detail']}")
     if more := found["mismatch_count"] - len(found["mismatches"]):
         output.line(f"and {more:,} more")
+
+
+@click.command(name="resume-stripe", short_help="Let a separate copy follow Stripe.")
+@client_command
+async def resume_stripe(options: Options) -> None:
+    """Let a copy from `cluster restore --separate` follow Stripe, with its own setting `stripe_key`.
+
+    The copy then reads what has happened at Stripe since the backup, and changes its plans and credits to
+    match. It never writes to Stripe, but with production's key it shares production's rate limit.
+    """
+    async with connected(options) as client:
+        await client.stripe.resume()
+    report(options, {"paused": False}, "the following of Stripe isn't paused now")
 
 
 @click.command(

@@ -326,7 +326,8 @@ async def _make_all(
 
     for done, change in enumerate(steps):
         try:
-            await make(client, change, secrets)
+            if warning := await make(client, change, secrets):
+                tell(f"warning: {printable(warning)}")
         except TallymarkError as error:
             text = str(error)
             if change.key in getattr(file.document, change.section):

@@ -120,8 +120,8 @@ def read_secrets(changes: Sequence[Change], environment: Mapping[str, str]) -> d
     return found
 
 
-async def make(client: AsyncClient, change: Change, secrets: Mapping[str, str]) -> None:
-    """Make one change. Raises what the SDK raises."""
+async def make(client: AsyncClient, change: Change, secrets: Mapping[str, str]) -> str:
+    """Make one change. Return a warning if its sender or webhook is paused. Raises what the SDK raises."""
     is_new = change.action == "create"
     match change.new:
         case MetricSchema() as metric if is_new:
@@ -134,7 +134,8 @@ async def make(client: AsyncClient, change: Change, secrets: Mapping[str, str]) 
         case Plan() as plan:
             await (client.plans.create if is_new else client.plans.update)(plan)
         case SenderEntry() as sender:
-            made = await client.senders.create(
+            made = await internal.create_from_file(
+                client.senders.create,
                 sender.metric,
                 secret=secrets[sender.secret_env] if sender.secret_env else "",
                 kind=sender.kind,
@@ -148,14 +149,18 @@ async def make(client: AsyncClient, change: Change, secrets: Mapping[str, str]) 
             )
             if made.late != sender.late:  # `create` keeps a setting that the file no longer states
                 await client.senders.update(made.id, late=sender.late)
+            return made.paused and f"the sender {made.id} is paused: {made.paused}"
         case WebhookEntry() as webhook:
-            await client.webhooks.create(
+            hook = await internal.create_from_file(
+                client.webhooks.create,
                 webhook.url,
                 secrets[webhook.secret_env],
                 account_ids=map(values.account, webhook.accounts),
                 metric_codes=webhook.metrics,
                 description=webhook.description,
             )
+            return hook.paused and f"the webhook {hook.id} is paused: {hook.paused}"
         case None:
             assert change.action == "delete", "what is kept needs no call"
             await getattr(client, change.section).delete(change.key)
+    return ""

@@ -85,7 +85,8 @@ if TYPE_CHECKING:
     "--separate",
     "is_separate",
     is_flag=True,
-    help="Make a separate cluster, such as a copy for staging: outboxes don't send it the original's events.",
+    help="Make a separate cluster, such as a copy for staging. Its webhooks, senders, recharges and "
+    "following of Stripe are paused, and outboxes don't send it the original's events.",
 )
 @click.option(
     "--erasure-list",
@@ -187,7 +188,7 @@ def restore(
                 drops_secrets=drops_secrets,
                 is_separate=is_separate,
                 skips_damaged=skips_damaged,
-                erased=_erased_accounts(settings.erasure_list),
+                erased=_erased_accounts(settings.erasure_list, selected.backup.cluster.lasting_id),
                 increments=selected.increments,
                 later=later,
                 progress=progress,
@@ -213,6 +214,10 @@ def restore(
         _print_result(selected, restorer, f"is in {data_dir}: start {start}", is_separate=is_separate)
         if is_separate:
             output.line("this is a separate copy: serve it without production's backup_url")
+            output.line(
+                "its webhooks, senders, recharges and following of Stripe are paused until you resume each: "
+                "`tallymark status` lists them"
+            )
         else:
             _print_next_steps(selector, selected, writer)
     _warn_of_later_changes(selector, later, is_separate=is_separate)
@@ -359,16 +364,18 @@ def _warn_of_restore(backup: Backup, restorer: Restorer, repair_arguments: str) 
         )
 
 
-def _erased_accounts(location: str) -> list[int]:
-    """Return the accounts of a list of erasures.
+def _erased_accounts(location: str, lasting_id: str) -> list[int]:
+    """Return the accounts of a list of erasures, with those that the cluster has listed as a separate copy.
 
     An empty list is refused: a mistyped location would bring customers back.
     """
+    from tallymark_runtime.cluster.separate_copy import own_erasure_list
     from tallymark_runtime.object_stores.erasure_list import read_list
     from tallymark_runtime.object_stores.targets import without_secrets
     from tallymark_runtime.object_stores.urls import open_target
 
-    found = read_list(open_target(location)) if location else []
+    lists = (location, own_erasure_list(location, lasting_id)) if location else ()
+    found = [account for one in lists for account in read_list(open_target(one))]
     if location and not found:
         raise NotFoundError(
             f"{without_secrets(location)} lists no erased account: give the correct location, or "

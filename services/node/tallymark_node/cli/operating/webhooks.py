@@ -169,6 +169,22 @@ async def dead_letters(options: Options, webhook_id: str, limit: int | None, sca
         output.say_more(f"there are {letters.total:,} dead letters: see --limit", as_json=options.as_json)
 
 
+@webhooks.command(short_help="Resume a paused webhook.")
+@click.argument("webhook_id", metavar="WEBHOOK")
+@client_command
+async def resume(options: Options, webhook_id: str) -> None:
+    """Resume WEBHOOK.
+
+    A separate copy then posts the alerts that it raises from now on, so check first that the URL isn't
+    production's. After the status 410, the waiting alerts are posted too.
+    """
+    async with connected(options) as client:
+        webhook = await client.webhooks.resume(webhook_id)
+    report(
+        options, webhook, f"webhook {webhook.id} posts to {output.printable(webhook.url)}: {_state(webhook)}"
+    )
+
+
 @webhooks.command(short_help="Retry the delivery of a webhook's dead letters.")
 @click.argument("webhook_id", metavar="WEBHOOK")
 @click.argument("alert_ids", metavar="[ALERT]...", nargs=-1)
