@@ -6,6 +6,7 @@ import inspect
 import re
 import textwrap
 from collections.abc import Iterator
+from itertools import compress
 from typing import Any
 
 import tallymark
@@ -38,6 +39,9 @@ def _signature(function: Any) -> str:
     [node] = ast.parse(textwrap.dedent(inspect.getsource(function))).body
     assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     node.args.args = [one for one in node.args.args if one.arg not in {"self", "cls"}]
+    public = [not one.arg.startswith("_") for one in node.args.kwonlyargs]
+    node.args.kwonlyargs = [*compress(node.args.kwonlyargs, public)]
+    node.args.kw_defaults = [*compress(node.args.kw_defaults, public)]
     returns = f" -> {ast.unparse(node.returns)}" if node.returns else ""
     keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
     line = f"{keyword} {node.name}({ast.unparse(node.args)}){returns}"

@@ -129,9 +129,9 @@ class StripeFollower:
     async def debtors(self) -> tuple[list[Debtor], list[str]]:
         """Return the customers with unpaid invoices, and why some may be missing. Raises UnavailableError."""
         status = await self.status()
-        gaps = [one.detail for one in status.report.mismatches if one in GAPS] + [
-            _IS_PAUSED
-        ] * status.is_paused
+        gaps = [one.detail for one in status.report.mismatches if one in GAPS]
+        if status.is_paused:
+            gaps.append(_IS_PAUSED)
         return [*(await debtors(self._coordinator)).values()], gaps
 
     async def catch_up(self) -> None:
