@@ -14,8 +14,8 @@ from tallymark_alerts.webhooks import coordinator_records
 from tallymark_alerts.webhooks.retry_schedule import Outcome, OutcomeKind, outcome_of_status
 from tallymark_alerts.webhooks.telemetry import add_webhooks
 from tallymark_protocol import limits
-from tallymark_protocol.errors import UnavailableError
-from tallymark_protocol.messages import WebhookDeadLetters, WebhookDelete, WebhookRedeliver
+from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_protocol.messages import WebhookDeadLetters, WebhookDelete, WebhookRedeliver, WebhookResume
 from tallymark_runtime.monitoring.telemetry import Telemetry
 
 from .alerts_virtual import run_virtual
@@ -223,6 +223,8 @@ def test_too_many_dead_letters_pause(monkeypatch: pytest.MonkeyPatch) -> None:
             described.paused
             == f"there are {described.dead} dead letters; redeliver them to resume the webhook"
         )
+        with pytest.raises(InvalidRequestError, match="stays paused"):
+            await made.webhooks.calls.resume(WebhookResume(info.id))
         before = len(sender.got)
         await asyncio.sleep(100 * HOUR)
         assert len(sender.got) == before
