@@ -123,8 +123,9 @@ def problem_of(error: TallymarkError | ProblemError) -> Problem:
 
 def code_of(error: TallymarkError) -> str:
     """Return the code of an error as text."""
-    if error.details.get("reason") == Reason.MEMORY_FULL:
-        return Reason.MEMORY_FULL.name.lower()
+    for reason in Reason.MEMORY_FULL, Reason.MONTH_LOST:
+        if error.details.get("reason") == reason:
+            return reason.name.lower()
     try:
         return ErrorCode(error.code).name.lower()
     except ValueError:

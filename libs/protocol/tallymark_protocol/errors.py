@@ -369,6 +369,7 @@ class Reason(enum.IntEnum):
     ACCOUNT_ERASED = 40  # the account was erased
     MEMORY_FULL = 41  # the account or a value is new, and the store's memory is nearly full
     OTHER_ATTEMPT = 42  # a block of `reserve` can't take over or end a reservation that another block has
+    MONTH_LOST = 43  # the time reaches back into a month whose file is lost
 
     @property
     def rejected(self) -> bool:
@@ -379,16 +380,28 @@ class Reason(enum.IntEnum):
 # The same event can be stored later, once an operator has acted or time has passed. Outboxes keep such
 # events.
 CURABLE_REASONS: Final = frozenset(
-    {Reason.UNKNOWN_METRIC, Reason.TIME_IN_FUTURE, Reason.TOO_MANY_ACCOUNTS, Reason.MEMORY_FULL}
+    {
+        Reason.UNKNOWN_METRIC,
+        Reason.TIME_IN_FUTURE,
+        Reason.TOO_MANY_ACCOUNTS,
+        Reason.MEMORY_FULL,
+        Reason.MONTH_LOST,
+    }
 )
+# Keys of an error's details. The first has the month of a lost file, as `month_number` counts it.
+LOST_MONTH: Final = "lost_month"
+REFUSED_CHANGE: Final = "refused_change"  # True: damage has refused a change, of which nothing is stored
 
 
 def verdict_for_clients(verdict: int) -> int:
     """Return a leader's verdict as it travels to a client.
 
     Released SDKs fail on a number that they don't know. MEMORY_FULL therefore travels as TOO_MANY_ACCOUNTS,
-    which only names get otherwise, and no event in a log. `verdict_of_server` reverses this.
+    which only names get otherwise, and no event in a log. `verdict_of_server` reverses this. MONTH_LOST
+    travels as PERIOD_SEALED, and `EventOutcome.is_lost` tells the two apart.
     """
+    if verdict == Reason.MONTH_LOST:
+        return int(Reason.PERIOD_SEALED)
     return int(Reason.TOO_MANY_ACCOUNTS) if verdict == Reason.MEMORY_FULL else verdict
 
 
@@ -449,6 +462,10 @@ _SENTENCES: dict[int, str] = {
         "at least not from this account: raise memory_bytes (see `tallymark status`), and try again"
     ),
     Reason.OTHER_ATTEMPT: "another attempt has the reservation",
+    Reason.MONTH_LOST: (
+        "its time reaches back into a month whose file is lost or damaged, which `tallymark status` names: "
+        "give it a time in an open month"
+    ),
 }
 
 

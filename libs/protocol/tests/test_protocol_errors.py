@@ -120,7 +120,7 @@ def test_codes_and_reasons_never_move():
         54: "CLOSED",
         64: "OUTCOME_UNKNOWN",
     }
-    assert [int(reason) for reason in Reason] == [0, 1, 2, 3, *range(16, 43)]
+    assert [int(reason) for reason in Reason] == [0, 1, 2, 3, *range(16, 44)]
     assert (Reason.REPEAT, Reason.PERIOD_SEALED, Reason.VALUE_TEXT_TOO_LARGE) == (3, 20, 30)
 
 

@@ -133,12 +133,12 @@ async def test_a_reservation_that_the_key_may_not_make_fails_no_neighbour(server
 
 @pytest.mark.parametrize("make", [event, take, reservation, gate])
 async def test_an_account_with_a_damaged_file_fails_no_neighbour(server, monkeypatch, make):
-    file = SimpleNamespace(partition=0, name="cells", contents="totals")
+    file = SimpleNamespace(partition=0, name="cells", contents="totals", is_lost=False)
     damage = FileDamagedError(file, "a block is wrong", 0, next(iter(Fault)))
 
     def find_unreadable(_self, _request, _partition, checked, *_):
         events = np.asarray(account_numbers(checked.data, checked.columns) == NEIGHBOURS[0])
-        return Unreadable(events, damage) if events.any() else None
+        return Unreadable(events, damage) if events.any() else None, None
 
     monkeypatch.setattr(Appends, "_find_unreadable", find_unreadable)
     monkeypatch.setattr("tallymark_store.partition.judge.prepare_fresh", lambda *_, **__: None)

@@ -361,13 +361,17 @@ def events(request: QueryEvents, partition_count: int) -> StoreEvents:
 
 def events_page(partition: int, answer: EventsResult) -> EventsPage:
     """Return the caller's page from the store's."""
+    refused: dict[int, int] = {}
+    for verdict, count in (answer.refused or {}).items():
+        sent = verdict_for_clients(verdict)
+        refused[sent] = refused.get(sent, 0) + count
     return EventsPage(
         events=answer.events,
         cursor="" if answer.next_offset is None else encode_cursor(answer.next_offset),
         as_of={partition: answer.as_of},
         lag=nonzero({partition: answer.lag}),
         silence_ms=nonzero({partition: answer.silence_ms}),
-        refused=answer.refused and {verdict_for_clients(one): count for one, count in answer.refused.items()},
+        refused=answer.refused and refused,
         refused_since_ns=answer.refused_since_ns,
     )
 

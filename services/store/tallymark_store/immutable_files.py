@@ -5,6 +5,7 @@
     read       the header in the entry vouches for each block, so a stale file fails like a corrupt one
     damaged    a read raises `FileDamagedError`. The object stays listed, and knows from the entry which
                answers it would hold, so only those are refused
+    lost       the operator has accepted that it stays damaged, so nothing waits for it any more (ADR 59)
     restored   the right bytes are back: `verify` passes, and `open` makes the file readable again
     removed    no manifest lists the file, and no pin keeps it
 
@@ -28,7 +29,7 @@ from tallymark_store.whole_files import checksum_of
 
 REPAIR_ADVICE: Final = (
     "put the file back, or stop the server and run `tallymark check data --repair` with the folder or URL of "
-    "your backups"
+    "your backups. If no copy is left, add --accept-loss"
 )
 
 
@@ -56,17 +57,20 @@ class FileDamagedError(DamagedError):
         file_name: the file's name.
         reason: what is wrong with the file, as a sentence without the file's name.
         position: of the damaged bytes; -1 if that isn't known.
+        is_lost: as in `ImmutableFile`.
     """
 
     def __init__(self, file: ImmutableFile, reason: str, position: int, fault: Fault) -> None:
+        told = f"{reason}, and its loss was accepted" if file.is_lost else reason
         super().__init__(
-            f"partition {file.partition}: the file {file.name}, with {file.contents}, is damaged: {reason}",
+            f"partition {file.partition}: the file {file.name}, with {file.contents}, is damaged: {told}",
             partition=file.partition,
             position=position,
         )
         self.file_name = file.name
         self.reason = reason
         self.fault = fault
+        self.is_lost = file.is_lost
 
 
 class ImmutableFile:
@@ -83,6 +87,7 @@ class ImmutableFile:
         size: the length of the undamaged file.
         head: the header of the undamaged file.
         staged_name: the name under which the file arrived with a snapshot, or "". It may not be renamed yet.
+        is_lost: whether `check data --repair --accept-loss` has given the file up, and it hasn't come back.
 
     Raises:
         FileDamagedError: there is no entry, and the file has no valid header.
@@ -90,6 +95,7 @@ class ImmutableFile:
     """
 
     HEAD_BYTES: ClassVar[int] = 0
+    is_lost = False
 
     def __init__(self, folder: Disk, partition: int, name: str, entry: FileEntry | None = None) -> None:
         self.folder = folder
@@ -232,4 +238,5 @@ class ImmutableFile:
             if self.entry is not None:
                 raise self.damage("its checksum differs from the manifest's", fault=Fault.FOREIGN)
             self.entry = FileEntry(size, crc, head)
+        self.is_lost = False
         return self.entry

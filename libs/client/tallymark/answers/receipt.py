@@ -425,7 +425,7 @@ def _sort_in(details: _Details, index: int, outcome: EventOutcome, event: Event 
     elif outcome.reason == Reason.CONFLICT:
         details.conflicts.append(Original(index, outcome.stored_in, outcome.offset, event))
     else:
-        reason: Reason | int = verdict_of_server(outcome.reason)
+        reason: Reason | int = Reason.MONTH_LOST if outcome.is_lost else verdict_of_server(outcome.reason)
         detail = ""
         with contextlib.suppress(ValueError):  # a reason of a newer server stays a number
             reason = Reason(reason)

@@ -65,12 +65,23 @@ class AsyncAdjustments:
         return adjustments
 
     async def _lines(
-        self, metric_code: str, account: Account | None, timeout: float | None, *, only_open: bool = False
+        self,
+        metric_code: str,
+        account: Account | None,
+        timeout: float | None,
+        *,
+        only_open: bool = False,
+        needed_since_ns: int = 0,
     ) -> Sequence[AdjustmentLine]:
         number = None if account is None else await self._client._number_to_read(account, timeout)
 
         async def read(partition: int) -> Sequence[AdjustmentLine]:
-            call, found = AdjustmentList(partition, metric_code, number, only_open=only_open), []
+            call, found = (
+                AdjustmentList(
+                    partition, metric_code, number, only_open=only_open, needed_since_ns=needed_since_ns
+                ),
+                [],
+            )
             while True:
                 page = await self._client._call(call, AdjustmentsPage, timeout)
                 found += page.adjustments

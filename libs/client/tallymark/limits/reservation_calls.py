@@ -88,7 +88,7 @@ _log = logging.getLogger("tallymark")
 _BRIEF_S: Final = 2.0  # for which a block's exit waits if its settlement doesn't depend on the wait
 # After so long a settlement brings its own time: an outage may span the end of a month.
 _LATE_NS: Final = SECOND_NS
-_REFUSED_TIMES: Final = frozenset({Reason.PERIOD_SEALED, Reason.TIME_IN_FUTURE})
+_REFUSED_TIMES: Final = frozenset({Reason.PERIOD_SEALED, Reason.MONTH_LOST, Reason.TIME_IN_FUTURE})
 _UNANSWERED_ATTEMPTS_MAX: Final = 10_000  # that a client remembers
 
 

@@ -96,6 +96,7 @@ class Unanswered(Message, frozen=True):
     account: str
     reason: str
     is_damaged: bool = False  # the bill needs a damaged file
+    lost_month: int | None = None  # the month of that file, if its loss was accepted
 
 
 class QueryBills(Call, QueryCall, ManyRows, frozen=True, tag="query_bills"):
@@ -262,6 +263,8 @@ class BillsRead(Message, frozen=True, tag="bills_read"):
     joined: list[int] = []  # accounts whose bills have all lines, also empty ones
     ended_ns: int = 0  # a bill that ends later is running; 0: now
     has_plans: bool = False  # with `View.JOINED`: whether the bills have their plan lines
+    # With `View.JOINED`: lines that end by this instant aren't needed, and a damaged file may cost them.
+    needed_after_ns: int = 0
 
 
 class StoredBills(Message, frozen=True):
@@ -377,6 +380,13 @@ class ReviewFlagsClear(Message, frozen=True, tag="marks_clear"):
     kept: list[int] = []  # accounts that keep the review flag of all accounts
 
 
+class UnadjustedChanges(Message, frozen=True, tag="unadjusted_changes"):
+    """Note the accounts whose stored changes needed a lost month. The answer is a BillsChanged."""
+
+    month: int
+    accounts: list[int]
+
+
 class BillsChanged(Message, frozen=True):
     """What a store has done."""
 
@@ -386,7 +396,15 @@ class BillsChanged(Message, frozen=True):
     log_ns: int = 0  # the append time of the log's last record
 
 
-BillsChange = BillsWatch | ClosingEnd | BillsAdjust | ReviewFlagsClear | RollForwardsStore | RollForwardsEnd
+BillsChange = (
+    BillsWatch
+    | ClosingEnd
+    | BillsAdjust
+    | ReviewFlagsClear
+    | RollForwardsStore
+    | RollForwardsEnd
+    | UnadjustedChanges
+)
 
 
 class StoreBills(NodeCall, frozen=True, tag="store_bills"):

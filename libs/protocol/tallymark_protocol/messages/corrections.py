@@ -247,6 +247,9 @@ class AdjustmentList(Call, ManyRows, frozen=True, tag="adjustment_list"):
     account_id: int | None = None
     cursor: int = 0
     only_open: bool = False  # whether the answer may leave out settled adjustments, which lie in files
+    # A lost month that ended a day before this instant doesn't refuse the call. The answer may then lack
+    # adjustments that were made in that month.
+    needed_since_ns: int = 0
 
     rule = Rule(Right.READ, Right.MANAGE, metrics=Metrics.ONE)
 

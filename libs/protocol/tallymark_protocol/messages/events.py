@@ -33,6 +33,7 @@ class EventOutcome(Message, frozen=True):
     origin: int = -1
     # The event is no duplicate, but stored at this place: see `tallymark_ingest.ingestion.earlier_receipts`.
     is_stored: bool = False
+    is_lost: bool = False  # PERIOD_SEALED stands for MONTH_LOST
 
     @property
     def stored_in(self) -> int:

@@ -61,6 +61,7 @@ from tallymark_protocol.messages import (
 from tallymark_protocol.model import MetricSchema
 from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS
 from tallymark_protocol.periods.instants import SECOND_NS, Period
+from tallymark_protocol.periods.zones import TIME_END_NS
 
 TIMEOUT_S: Final = 30.0  # of a call
 
@@ -371,10 +372,10 @@ class ClusterUsage:
         return {}
 
     async def adjustments(self, *, only_open: bool) -> list[AdjustmentLine]:
-        """Return the adjustments of the reported metric."""
+        """Return the adjustments of the reported metric, as far as they aren't lost."""
         code = reported_metric(self._sender.metric_code)
         found = await internal.adjustment_lines(
-            self._client.adjustments, code, None, TIMEOUT_S, only_open=only_open
+            self._client.adjustments, code, None, TIMEOUT_S, only_open=only_open, needed_since_ns=TIME_END_NS
         )
         return [one for one in found if one.settlement is None or not only_open]
 

@@ -146,7 +146,9 @@ class AdjustmentUsage(ClusterUsage):
         """Return the adjustments that the sender has settled within a span."""
         code = reported_metric(self._sender.metric_code)
         own = []
-        for one in await internal.adjustment_lines(self._client.adjustments, code, account_id, TIMEOUT_S):
+        for one in await internal.adjustment_lines(
+            self._client.adjustments, code, account_id, TIMEOUT_S, needed_since_ns=span.start_ns
+        ):
             if one.settlement == Settlement("invoice", self._sender_id):
                 own.append(one)
                 if one.payer is not None:

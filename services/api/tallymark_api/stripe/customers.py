@@ -321,7 +321,7 @@ class Customers:
     async def _apply(self, account: int, step: Step, customer: str) -> int:
         """Make a call, and return from when it holds.
 
-        If raw events are gone, that is the earliest possible instant.
+        If raw events are gone or a month is lost, that is the earliest possible instant.
         """
         if step.action not in _AHEAD and 0 < (ahead_s := (step.time_s or 0) - self._now_s()) <= _SKEW_S:
             await asyncio.sleep(ahead_s)  # or a window would end at the anchor, a moment after the change
@@ -340,7 +340,7 @@ class Customers:
             text = (
                 f"the change of the plan {step.terms.plan!r} on {rfc3339(when_ns)} holds from "
                 f"{rfc3339(earliest_ns)}, "
-                "because earlier raw events are gone: check the bills between these times"
+                "because earlier raw events or months are gone: check the bills between these times"
             )
             await self._notices.add(Mismatch("late_change", text, customer, account))
             return -(-earliest_ns // SECOND_NS)

@@ -37,6 +37,7 @@ from tallymark_api.stripe.signals import CHECKOUT, CUSTOMER, DEBTOR, INVOICE, PA
 from tallymark_api.stripe.terms import SOURCE
 from tallymark_api.stripe.unpaid_invoices import UnpaidInvoices
 from tallymark_protocol.errors import (
+    REFUSED_CHANGE,
     AlreadyExistsError,
     InvalidRequestError,
     NotFoundError,
@@ -207,6 +208,10 @@ class Owner:
                 found = [error.mismatch]
             except (InvalidRequestError, NotFoundError, AlreadyExistsError) as error:
                 found = [Mismatch("refused", error.message)]
+            except UnavailableError as error:
+                if not error.details.get(REFUSED_CHANGE):
+                    raise
+                found = [Mismatch("refused", error.message)]  # other subjects don't wait for the repair
             self._note(subject, [msgspec.structs.replace(one, stripe_id=subject.id) for one in found])
         return not found
 

@@ -52,7 +52,7 @@ _UNCHANGED: Final = (
 )
 _LATE: Final = (
     "money of the payment went back, or came back, on {}, and its grant changes only now, because that month "
-    "is sealed or its raw events are gone: check the bills since then"
+    "is sealed or lost, or its raw events are gone: check the bills since then"
 )
 _UNTAKEN: Final = (
     "the payment was refunded before the server followed such refunds, and its grant of {!r} still has the "

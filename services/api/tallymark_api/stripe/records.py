@@ -259,7 +259,7 @@ def late_start(stripe_id: str, account: int, paid_ns: int) -> Mismatch:
     """Return the mismatch of credits that the server has refused to start at their payment."""
     text = (
         f"the credits were paid for on {rfc3339(paid_ns)}, and start only now, because that month is sealed "
-        "or its raw events are gone: check the bills since then"
+        "or lost, or its raw events are gone: check the bills since then"
     )
     return Mismatch("late_change", text, stripe_id, account)
 

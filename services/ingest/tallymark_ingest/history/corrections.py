@@ -27,6 +27,7 @@ from tallymark_protocol.messages import (
     Message,
     StoreCorrections,
 )
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.corrections import check_terms, subject_of
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.values.partitions import Partitioning
@@ -153,8 +154,8 @@ async def _settle_anywhere(call: AdjustmentSettle, partitioning: Partitioning, a
 
 
 async def _ids_in(partition: int, metric_code: str, ask_leader: Ask) -> list[str]:
-    """Return the ids of all adjustments of a metric in a partition."""
-    call, found = AdjustmentList(partition, metric_code, None), []
+    """Return the ids of all adjustments of a metric in a partition, as far as they aren't lost."""
+    call, found = AdjustmentList(partition, metric_code, None, needed_since_ns=TIME_END_NS), []
     while True:
         page: AdjustmentsPage = await ask_leader(partition, StoreCorrections(call), AdjustmentsPage)
         found += [one.id for one in page.adjustments]

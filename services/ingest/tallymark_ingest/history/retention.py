@@ -359,7 +359,9 @@ async def _adjustment_holds(client: AsyncClient, sender: SenderInfo, wanted: Hor
     days = limits.SENDER_DEFERRED_DAYS_MAX if sender.late == "next_invoice" else limits.SENDER_AGE_DAYS_MAX
     oldest_ns = max(sender.start_ns, sender.checked_ns - (days + 1) * DAY_NS)
     try:
-        lines = await internal.adjustment_lines(client.adjustments, code, None, _CALL_S)
+        lines = await internal.adjustment_lines(
+            client.adjustments, code, None, _CALL_S, needed_since_ns=oldest_ns
+        )
     except TallymarkError as error:
         if error.code != ErrorCode.UNKNOWN_METRIC:
             raise

@@ -94,7 +94,7 @@ _TAKES: Final = 2
 _QUEUES: Final = {TAKE: _TAKES, int(FrameType.LOOK_UP): 3}
 _ASYNC: Final = 1
 _TOGETHER: Final = 4
-_MEMORY_FULL: Final = int(Reason.MEMORY_FULL)
+_RENAMED_VERDICTS: Final = frozenset({int(Reason.MEMORY_FULL), int(Reason.MONTH_LOST)})
 _LOOK_UP: Final = int(FrameType.LOOK_UP)
 # The leader may judge a payload as often as it has chunks whose events stand together.
 _TOGETHER_REQUESTS_MAX: Final = 64
@@ -640,7 +640,9 @@ def _checked(append: Append, appended: Appended, moves: tuple[Move, ...]) -> lis
 def _for_clients(receipt: Receipt) -> Receipt:
     """Return a receipt with verdicts that all SDKs know."""
     outcomes = [
-        replace(one, reason=verdict_for_clients(one.reason)) if one.reason == _MEMORY_FULL else one
+        replace(one, reason=verdict_for_clients(one.reason), is_lost=one.reason == Reason.MONTH_LOST)
+        if one.reason in _RENAMED_VERDICTS
+        else one
         for one in receipt.outcomes
     ]
     return replace(receipt, outcomes=outcomes)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from tallymark import AsyncClient
-from tallymark_protocol.errors import ErrorCode, OutcomeUnknownError, TallymarkError
+from tallymark_protocol.errors import REFUSED_CHANGE, ErrorCode, OutcomeUnknownError, TallymarkError
 from tallymark_protocol.messages import BackdateRequest, CloseRequest, Message
 from tallymark_protocol.values.partitions import Partitioning
 from tallymark_protocol.wire.codec import decode, encode
@@ -25,8 +25,10 @@ def is_transient(error: TallymarkError, request: Message | None = None) -> bool:
     """Return whether an operation waits after an error of a step, and tries again.
 
     A closing or a backdating doesn't wait for a damaged file: the caller can repeat such an operation, and
-    waiting would block later operations and invoices.
+    waiting would block later operations and invoices. Nor does a change that such a file has refused.
     """
+    if error.details.get(REFUSED_CHANGE) and error.code == ErrorCode.PARTITION_DAMAGED:
+        return False
     if isinstance(request, CloseRequest | BackdateRequest) and error.code == ErrorCode.PARTITION_DAMAGED:
         return False
     return error.retriable or error.code in _TRANSIENT or isinstance(error, OutcomeUnknownError)

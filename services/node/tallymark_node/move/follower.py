@@ -179,9 +179,11 @@ class Follower:
         with contextlib.ExitStack() as on_failure:
             on_failure.callback(split.close)
             for file in await pin_set.list_checkpoint():
-                if file.damage:  # a successor couldn't tell which of its accounts the file would have
+                if not file.damage:
+                    await self._fetch(pin_set, file, split.checkpoint_folder)
+                elif manifest is None or file.name not in {*manifest.lost_files} & {*manifest.month_files}:
+                    # The file can't come back after a move.
                     raise RemoteProtocolError(f"{file.damage}; repair it before the move")
-                await self._fetch(pin_set, file, split.checkpoint_folder)
             first = await pin_set.read("", plan.log_start)
             await _in_thread(
                 split.begin, manifest, archive, RecordEnd(plan.log_start, first.epoch, first.append_ns)

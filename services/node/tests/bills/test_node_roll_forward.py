@@ -308,7 +308,10 @@ async def test_a_damaged_file_keeps_the_month_open_and_the_next_closing_goes_on(
         seen.append(arguments)
         if len(seen) == 9:
             raise FileDamagedError(
-                SimpleNamespace(partition=0, name="months", contents="bills"), "corrupt", 0, "corrupt"
+                SimpleNamespace(partition=0, name="months", contents="bills", is_lost=False),
+                "corrupt",
+                0,
+                "corrupt",
             )
         return replayed(*arguments)
 

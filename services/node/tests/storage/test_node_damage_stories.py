@@ -23,6 +23,7 @@ from tallymark import (
     MetricSchema,
     NotAllowedError,
     Plan,
+    Reason,
     Rollover,
     TallymarkError,
     UniqueType,
@@ -605,6 +606,10 @@ async def outcome(call):
         return f"REFUSED: {error}"
 
 
+async def is_rejected_as_lost(shop, event):
+    return [one.reason for one in (await shop.client.ingest(event)).rejected] == [Reason.MONTH_LOST]
+
+
 async def closed(shop, name, account=None):
     return (await shop.client.close_bills(name, account=account, timeout=3)).closed
 
@@ -615,7 +620,7 @@ async def count(rows):
 
 async def test_one_late_event_for_a_lost_bill_stops_no_closing(shop):
     await lose_globex_january(shop)
-    assert not await attempt(shop.send(calls("globex", 40, 1, 21)))
+    assert await is_rejected_as_lost(shop, calls("globex", 40, 1, 21))
     await shop.send(calls("initech", 5, 6))
     found = {"close June": await outcome(closed(shop, "2027-06"))}
     await shop.repair(shop.backups, "--accept-loss", status=1)  # the only advice that the server has
@@ -625,7 +630,7 @@ async def test_one_late_event_for_a_lost_bill_stops_no_closing(shop):
 
 async def test_one_late_event_for_a_lost_bill_leaves_the_running_bills(shop):
     await lose_globex_january(shop)
-    assert not await attempt(shop.send(calls("globex", 40, 1, 21)))
+    assert await is_rejected_as_lost(shop, calls("globex", 40, 1, 21))
     await shop.send(calls("initech", 5, 6), calls("globex", 4, 10))
     found = {
         "Initech's June": await outcome(shop.billed("initech", 6)),
@@ -667,12 +672,13 @@ async def test_a_late_event_does_not_cost_todays_takes(shop, accepts_loss):
     if accepts_loss:
         await shop.repair("--accept-loss", status=1)
     assert await shop.client.take("acme", "calls", 10)
-    late = 0 if await outcome(shop.send(calls("acme", 40, 1, 21))) else 40
+    late = calls("acme", 40, 1, 21)
+    assert await is_rejected_as_lost(shop, late) if accepts_loss else not await attempt(shop.send(late))
     if accepts_loss:
         await shop.repair("--accept-loss", status=1)
         await shop.client.grant("acme", "api", 500, id="bought again")
     assert await shop.client.take("acme", "calls", 10)
-    assert await shop.left("acme") == 380 - late + 500 * accepts_loss
+    assert await shop.left("acme") == 380 + 500 * accepts_loss
 
 
 async def test_automatic_closing_goes_on_for_other_accounts(shop):
@@ -768,7 +774,7 @@ async def test_a_late_event_beside_a_lost_month_leaves_later_bills(shop, lost):
     await shop.repair(shop.backups, "--accept-loss", status=1)
     assert await shop.billed("acme", 1) == {"calls": 300}
     assert await shop.billed("acme", 10) == {"calls": 3}
-    await outcome(shop.send(calls("acme", 5, 1, 22)))
+    assert await is_rejected_as_lost(shop, calls("acme", 5, 1, 22))
     assert await shop.billed("acme", 10) == {"calls": 3}
 
 

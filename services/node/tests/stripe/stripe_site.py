@@ -64,7 +64,7 @@ class Site:
             }
         given = config.Settings(port=0, data_dir=str(self.folder), partition_count=1, **settings)
         node = await self._running.enter_async_context(dev.running(given))
-        self.address = node.address
+        self.node, self.address = node, node.address
         self.client = await self._running.enter_async_context(AsyncClient(node.address))
         self.http = await self._running.enter_async_context(
             aiohttp.ClientSession(f"http://{node.api_address}")

@@ -168,7 +168,9 @@ class JoinedLines:
             pages: list[StoredBills] = []
             while accounts:
                 call = StoreBills(
-                    partition, BillsRead(asked, View.JOINED, accounts, has_plans=has_plans), self._consistency
+                    partition,
+                    BillsRead(asked, View.JOINED, accounts, has_plans=has_plans, needed_after_ns=min(ends)),
+                    self._consistency,
                 )
                 pages.append(page := await self._asking.ask(partition, call, StoredBills))
                 accounts = [one for one in accounts if page.after is not None and one > page.after]

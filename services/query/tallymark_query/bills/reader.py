@@ -10,7 +10,7 @@ import msgspec
 from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.features import overage_metric
 from tallymark_protocol.definitions.metrics import MetricRecord
-from tallymark_protocol.errors import InvalidRequestError, NotFoundError, UnavailableError
+from tallymark_protocol.errors import LOST_MONTH, InvalidRequestError, NotFoundError, UnavailableError
 from tallymark_protocol.messages import (
     AdjustmentLine,
     BillInfo,
@@ -128,6 +128,12 @@ class _Completion:
                 bills.append(await self._joined(bill, own))
             except InvalidRequestError as error:
                 failed[account] = Unanswered(account, bill.account, error.message)
+            except UnavailableError as error:
+                if (month := error.details.get(LOST_MONTH)) is None:
+                    raise
+                failed[account] = Unanswered(
+                    account, bill.account, error.message, is_damaged=True, lost_month=month
+                )
         bills = [bill for bill in bills if bill.account_id not in failed]
         return Page(self._stored, bills, list(failed.values()), self._due)
 

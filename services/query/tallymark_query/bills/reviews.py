@@ -21,6 +21,7 @@ import msgspec
 from tallymark_framing.shields import shield
 from tallymark_framing.turns import Turns
 from tallymark_protocol.errors import UnavailableError
+from tallymark_protocol.limits import MONTH_NS_MAX
 from tallymark_protocol.messages import (
     AdjustmentLine,
     BillInfo,
@@ -34,10 +35,12 @@ from tallymark_protocol.messages import (
     ReviewFlagsGet,
     ReviewFlagsResult,
     StoreBills,
+    UnadjustedChanges,
+    Unanswered,
     View,
 )
 from tallymark_protocol.periods.account_months import MARGIN_NS, MONTH_REACH_NS
-from tallymark_protocol.periods.bill_periods import month_number, month_spec
+from tallymark_protocol.periods.bill_periods import month_bounds, month_number, month_spec
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.joins import Joins
 from tallymark_protocol.totals.bill_lines import joint_flag
@@ -59,7 +62,8 @@ class Reviews:
     """Reviews accounts. Methods raise TallymarkError.
 
     If an account's review needs a damaged file, the account keeps its review flag, and the method returns the
-    error's message. Otherwise methods return "".
+    error's message. Otherwise methods return "". A bill that needs a lost file is skipped, and the store
+    notes its account.
     """
 
     def __init__(self, around: Surroundings, reader: BillReader) -> None:
@@ -247,8 +251,9 @@ class _Review:
             revision = await self._around.operations_revision()
             page = await self._reader.read(partition, read, self._joins)
             is_busy = await self._around.busy_since(revision, self._joins, self._operation)
-            self._left |= {one.account_id for one in page.unanswered}
-            self.damage = next((one.reason for one in page.unanswered if one.is_damaged), self.damage)
+            unanswered = await self._without_lost(partition, page.unanswered, flags)
+            self._left |= {one.account_id for one in unanswered}
+            self.damage = next((one.reason for one in unanswered if one.is_damaged), self.damage)
             self._left |= {
                 bill.account_id for bill in page.bills if bill.is_changing or is_busy(bill.account_id)
             }
@@ -257,6 +262,22 @@ class _Review:
                 page, flags, [bill for bill in page.bills if not is_busy(bill.account_id)]
             )
         return page, lines
+
+    async def _without_lost(
+        self, partition: int, unanswered: list[Unanswered], flags: ReviewFlag | Mapping[int, ReviewFlag]
+    ) -> list[Unanswered]:
+        """Have the store note the accounts whose bills need a lost month. Return the other accounts."""
+        by_month: dict[int, list[int]] = {}
+        for one in unanswered:
+            flag = flags if isinstance(flags, ReviewFlag) else flags[one.account_id]
+            if one.lost_month is not None and _may_have_changed(
+                flag, one.lost_month, is_joined=one.account_id in self._joins.accounts
+            ):
+                by_month.setdefault(one.lost_month, []).append(one.account_id)
+        refused = set[int]()
+        for month, accounts in sorted(by_month.items()):
+            refused.update((await self._change(partition, UnadjustedChanges(month, accounts))).refused)
+        return [one for one in unanswered if one.lost_month is None or one.account_id in refused]
 
     async def _adjustments(
         self, page: Page, flags: ReviewFlag | Mapping[int, ReviewFlag], bills: list[BillInfo]
@@ -284,6 +305,13 @@ class _Review:
     async def _ask[T](self, partition: int, call: BillsChange | ReviewFlagsGet, kind: type[T]) -> T:
         with with_deadline(self._seconds):
             return await self._around.asking.ask(partition, StoreBills(partition, call), kind)
+
+
+def _may_have_changed(flag: ReviewFlag, month: int, *, is_joined: bool) -> bool:
+    """Return False for a flag that reaches a month only because each closing flags the joined accounts."""
+    closed_ns = flag.since_ns + MONTH_NS_MAX
+    is_of_closing = is_joined and month_bounds(month_number(closed_ns)).start_ns == closed_ns
+    return not is_of_closing or flag.changed_ns < month_bounds(month).end_ns
 
 
 def _first_month(flag: ReviewFlag) -> int:

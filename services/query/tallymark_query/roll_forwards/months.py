@@ -41,6 +41,7 @@ class Month(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 NOTHING: Final = Month()
+LOST: Final = Month("the file of this month is lost", balances=None)
 # MessagePack has no numbers beyond 64 bits; JSON has.
 encode_month: Final = msgspec.json.Encoder().encode
 decode_month: Final = msgspec.json.Decoder(Month).decode

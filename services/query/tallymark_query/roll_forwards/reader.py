@@ -19,7 +19,7 @@ from tallymark_protocol.messages import (
 )
 from tallymark_protocol.rules.joins import JoinRecord, name_of
 from tallymark_protocol.values.identifiers import partition_of
-from tallymark_query.roll_forwards.months import NOTHING, Facts, Month, decode_month
+from tallymark_query.roll_forwards.months import LOST, NOTHING, Facts, Month, decode_month
 from tallymark_query.roll_forwards.purchases import Part, Unit
 from tallymark_runtime.stores.requests import Asking
 
@@ -89,9 +89,7 @@ class RollForwardReader:
             await turns.step()
             account, first = one.account_id, one.first_month
             if first - 1 in one.records or first - 1 in final:
-                befores[account] = (
-                    decode_month(one.records[first - 1]) if first - 1 in one.records else NOTHING
-                )
+                befores[account] = _stored_month(one, first - 1)
                 if facts[account].needs_review(first, befores[account], has_recurring=one.has_recurring):
                     reviewed[first][account] = first - REVIEWED_MONTHS, []
         corrections = {}
@@ -101,9 +99,7 @@ class RollForwardReader:
             for one in accounts:
                 await turns.step()
                 months = range(one.first_month, first)
-                booked = {
-                    at: decode_month(one.records[at]) if at in one.records else NOTHING for at in months
-                }
+                booked = {at: _stored_month(one, at) for at in months}
                 account = one.account_id
                 corrections[account] = facts[account].corrections(
                     first, befores[account], past[account], booked
@@ -202,6 +198,12 @@ class RollForwardReader:
         return await self._asking.ask(
             partition, StoreBills(partition, read, Consistency.QUORUM), StoredCredits
         )
+
+
+def _stored_month(account: AccountCredits, month: int) -> Month:
+    if month in account.records:
+        return decode_month(account.records[month])
+    return LOST if month in account.lost else NOTHING
 
 
 def _facts_of(

@@ -13,19 +13,21 @@ from tallymark_store.ledger.rules.phases import phases_from
 from tallymark_store.ledger.rules.plan_grants import Plans, features_of
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.takes import raw_events_since_ns
+from tallymark_store.partition.unreadable_months import check_change
 
 _SECOND_NS: Final = 10**9
 _RETRY_NS: Final = 600 * _SECOND_NS  # how long the `earliest_ns` of a refusal stays valid for a retry
 
 
 def check_backdated(partition: Partition, change: TimelineChange, plans: Plans, now_ns: int) -> None:
-    """Refuse a backdated change that needs deleted raw events, or reaches months that retention has sealed.
+    """Refuse a backdated change that needs deleted raw events, or reaches months that can't change.
 
     Raises:
         InvalidRequestError: its `details["earliest_ns"]` is an instant from which the change is possible.
+        FileDamagedError: the change needs a damaged file.
     """
     ledger, account = partition.judged.ledger, change.account
-    partition.judged.rules.announced.check_change(change.from_ns, "the change of the subscription")
+    check_change(partition, change.from_ns, "the change of the subscription", [account])
     if partition.judged.rules.version < V13_TERMS:
         closed = last_closed_bill(partition.fold, account, ledger.billings.months_of(account))
         if closed is not None and change.from_ns < closed.end_ns:

@@ -28,6 +28,7 @@ from tallymark_store.ledger.decisions.billing_changes import (
 )
 from tallymark_store.ledger.records import SetBilling
 from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.unreadable_months import check_change
 
 zone_of: Final = functools.lru_cache(maxsize=1_024)(transitions)
 
@@ -54,7 +55,7 @@ def checked_billing_change(
     ledger = partition.judged.ledger
     change = decide_billing_change(ledger, account, day, zone, since_ns, now_ns, set_ns)
     if change is not None:
-        partition.judged.rules.announced.check_change(change.from_ns, "the billing day")
+        check_change(partition, change.from_ns, "the billing day", [account])
         _check_moves_no_closed_line(partition, change, sealing_ns)
         return change
     # The account has this day already. From now on, no backdated subscription may replace it.

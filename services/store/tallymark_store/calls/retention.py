@@ -29,6 +29,7 @@ from tallymark_store.fold.billing.late_events import earliest_load_event_ns
 from tallymark_store.fold.retention import used_months
 from tallymark_store.fold.rules import V13_RETENTION, AnnounceHorizons, DeleteMonths
 from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.unreadable_months import check_change
 
 
 class RetentionCalls:
@@ -169,4 +170,4 @@ def _check_loads_unsealed(partition: Partition, call: LoadsCheck) -> None:
     for slot in map(fold.schemas.slot_of, call.versions):
         if slot >= 0:
             since_ns = earliest_load_event_ns(fold.bills.flags, fold.schemas, fold.rules, slot)
-            partition.judged.rules.announced.check_change(since_ns, f"the load {call.name!r}")
+            check_change(partition, since_ns, f"the load {call.name!r}", None)

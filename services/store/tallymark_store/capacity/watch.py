@@ -32,6 +32,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.rations.new_values import NewValues
 from tallymark_store.partition.rations.restrictions import NOTHING, Refused, Restrictions
 from tallymark_store.partition.rations.value_room import ValueRoom
+from tallymark_store.partition.unadjusted_changes import ASSUMPTION, lost_months_needed
 
 _log = logging.getLogger(__name__)
 
@@ -336,7 +337,12 @@ class CapacityWatch:
             process_bytes=self._process_bytes,
             machine_bytes=self._machine_bytes,
         )
-        damage = [text for one in self._store.partitions.values() for text in one.damaged_files.values()]
+        partitions = self._store.partitions.values()
+        damage = [text for one in partitions for text in one.damaged_files.values()]
+        if damage and (
+            assumed := [text for one in partitions for text in lost_months_needed(one, with_names=with_names)]
+        ):
+            damage[0] = f"{'; '.join(assumed)}: {ASSUMPTION}; {damage[0]}"
         return msgspec.structs.replace(
             found,
             warnings=rules.capacity_warnings(

@@ -91,6 +91,7 @@ class Manifest(msgspec.Struct, frozen=True):
     purged_end: int = -1
     archived_by: str = ""  # as in `Partition`
     dimension_file: str = ""
+    lost_files: list[str] = []  # the listed files of months and cells whose loss was accepted
 
 
 class CheckpointError(Exception):

@@ -53,6 +53,7 @@ def judge_parts(
         alert_files=alert_files,
         entries={file.name: file.entry for file in partition.fold.files() if file.entry is not None},
         archived_by=partition.archived_by,
+        lost_files=[file.name for file in partition.fold.files() if file.is_lost],
     )
     dimension_file = partition.fold.dimensions.file
     return checkpoint.with_dimension_file(manifest, dimension_file.name if dimension_file else ""), parts

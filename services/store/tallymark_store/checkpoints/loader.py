@@ -64,7 +64,10 @@ def restore(
     number, files = partition.partition, ListedFiles(disk, manifest)
 
     def opened[F: ImmutableFile](file: F) -> F:
-        _note_damage(partition, file.open)
+        file.is_lost = file.name in manifest.lost_files
+        # Only its whole content can show that a lost file has come back.
+        if _note_damage(partition, file.open) and file.is_lost:
+            _note_damage(partition, file.verify)
         return file
 
     files.state().open()
@@ -122,7 +125,7 @@ def restore(
     partition.judged.last_append_ns = manifest.last_append_ns
 
 
-def _note_damage(partition: Partition, read: Callable[[], None]) -> bool:
+def _note_damage(partition: Partition, read: Callable[[], object]) -> bool:
     """Call `read`. If a file is damaged, note that and return False."""
     try:
         read()

@@ -12,11 +12,14 @@ import msgspec
 
 from tallymark_framing.turns import Turns
 from tallymark_protocol.messages import AdjustmentLine, AdjustmentList
-from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_number
+from tallymark_protocol.periods.bill_periods import FIRST_MONTH, month_bounds, month_number
+from tallymark_protocol.periods.boundaries import DAY_NS
+from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.corrections.month_accounts import accounts_with_records
 from tallymark_store.engine.ports import Offload
 from tallymark_store.fold.billing.adjustments import ADJUSTMENT_KINDS, id_order
 from tallymark_store.fold.month_records import RecordKind
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.named_records import records_with_names
 from tallymark_store.partition.partition import Partition
 
@@ -62,7 +65,8 @@ class AdjustmentLists:
         found, recorded = self._adjustments_in_memory(offset, count), 0
         for month in self._adjustment_months() if is_counted or not call.only_open else ():
             if month >= FIRST_MONTH + first_month - 1 and recorded <= count:
-                lines = [one for one in await self._read_month(month) if offset <= id_order(one.id)[0] < end]
+                made = await self._made_in(month, call.needed_since_ns)
+                lines = [one for one in made if offset <= id_order(one.id)[0] < end]
                 found |= {one.id: one for one in lines}
                 recorded += len(lines)
         lines = [found[name] for name in sorted(found, key=id_order)]
@@ -82,7 +86,7 @@ class AdjustmentLists:
         missing = set(ids).difference(found)
         for month in reversed(self._adjustment_months()):
             if missing:
-                found |= {one.id: one for one in await self._read_month(month) if one.id in missing}
+                found |= {one.id: one for one in await self._made_in(month, TIME_END_NS) if one.id in missing}
                 missing.difference_update(found)
         return {
             name: adjustment_for_response(self._partition, one)
@@ -112,8 +116,23 @@ class AdjustmentLists:
                 found[name] = line
         return found
 
-    async def _read_month(self, month: int) -> list[AdjustmentLine]:
-        """Return the settled adjustments that were created in a month."""
+    async def _made_in(self, month: int, needed_since_ns: int) -> list[AdjustmentLine]:
+        """Return the settled adjustments that were created in a month, or those that outlast its loss.
+
+        The months of an adjustment's line and of the bill that has settled it have copies.
+        """
+        try:
+            return await self._read_month(month, month)
+        except FileDamagedError as error:
+            if not error.is_lost or needed_since_ns < month_bounds(month).end_ns + DAY_NS:
+                raise
+        lost = {file.month for file in self._fold.month_records.files if file.is_lost}
+        others = [one for one in self._adjustment_months() if one not in lost]
+        copies = [line for other in others for line in await self._read_month(other, month)]
+        return sorted(copies, key=lambda one: one.settled_ns)
+
+    async def _read_month(self, month: int, made_in: int) -> list[AdjustmentLine]:
+        """Return the settled adjustments in a month's records that were created in the month `made_in`."""
         records, after = self._fold.month_records, -1
         found: list[AdjustmentLine] = []
         while True:
@@ -129,7 +148,7 @@ class AdjustmentLists:
                 found += [
                     one
                     for one in self._adjustments.settled_in_month(month, account)
-                    if one.uid == self._uid and month_number(one.created_ns) == month
+                    if one.uid == self._uid and month_number(one.created_ns) == made_in
                 ]
                 await self._turns.step()
             if len(accounts) < _ACCOUNTS_AT_ONCE:

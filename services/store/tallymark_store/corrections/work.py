@@ -59,6 +59,7 @@ from tallymark_store.fold.billing.correction_steps import Ints, Step, packed
 from tallymark_store.fold.billing.corrections import Correction, sorted_difference, sorted_union
 from tallymark_store.fold.rules import V11_LATE_AMENDMENTS, V12_PLANS_AND_BILLS, V13_TERMS
 from tallymark_store.partition.named_records import records_with_names
+from tallymark_store.partition.unreadable_months import check_change
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.erased_events import check_not_erased
 from tallymark_store.queries.stepped_reads import SteppedRead
@@ -249,7 +250,7 @@ class CorrectionRun:
         known = known or Correction(self._metric_uid(reader), self._terms, 0)
         self._terms = known.terms
         if known.times is not None:
-            self._partition.judged.rules.announced.check_change(known.times[0], "the correction")
+            check_change(self._partition, known.times[0], "the correction", known.accounts)
         window = Window(known.terms.choice.account_id, known.times or (0, 0), (0, reader.end))
         slots = [reader.metrics.schemas.slot_of_uid(uid) for uid in known.uids]
         events = await reader.events_at_offsets(slots, window, await reader.offload(offsets_to_revert, known))
@@ -267,12 +268,15 @@ class CorrectionRun:
         return msgspec.structs.replace(self._build_effect(plan, changes), uncorrected=uncorrected)
 
     def _check_unsealed(self, plan: CorrectionPlan) -> None:
-        """Refuse a plan that changes events in months that retention has sealed, or moves events there."""
-        announced, amendment = self._partition.judged.rules.announced, self._terms.amendment
-        if announced.sealed_ns and (events := [item for one in plan.changes.values() for item in one.events]):
-            announced.check_change(time_range_of(events)[0], "the correction")
-            if amendment is not None and amendment.time_ns is not None:
-                announced.check_change(amendment.time_ns, "the amendment")
+        """Refuse a plan that changes events in months that can't change, or moves events there."""
+        partition, amendment = self._partition, self._terms.amendment
+        if not partition.judged.rules.announced.sealed_ns and not partition.damaged_files:
+            return
+        for account, change in plan.changes.items():
+            if change.events:
+                check_change(partition, time_range_of(change.events)[0], "the correction", [account])
+                if amendment is not None and amendment.time_ns is not None:
+                    check_change(partition, amendment.time_ns, "the amendment", [account])
 
     def _check_limits(self, plan: CorrectionPlan, covered: int) -> None:
         covered += sum(len(change.events) for change in plan.changes.values())

@@ -71,10 +71,13 @@ class OwnAppend:
         is_restricted: whether its events are rejected while the store's memory is nearly full. The events of
             a correction never are, because the correction could not finish.
         is_correction: whether its events replace earlier ones, and so are no new usage.
+        is_consequence: whether its events follow from a change that is stored already. A lost month doesn't
+            reject them, because later months would be wrong without them.
     """
 
     is_restricted = False
     is_correction = False
+    is_consequence = False
 
     def __init__(self, kind: int, header: AppendHeader, payload: Bytes | bytes) -> None:
         self.kind = kind

@@ -32,6 +32,7 @@ from tallymark_protocol.chunks.layout import PAYLOAD_HEADER, PAYLOAD_HEADER_BYTE
 from tallymark_protocol.chunks.payload import C_EVENTS, COLUMNS, OK, explain, metric_codes
 from tallymark_protocol.definitions.loads import is_part
 from tallymark_protocol.errors import (
+    LOST_MONTH,
     TallymarkError,
     UnavailableError,
 )
@@ -78,6 +79,7 @@ from tallymark_store.partition.rations.restrictions import Mask
 from tallymark_store.partition.reused_ids import NewUsage, find_new_usage, merge_verdicts
 from tallymark_store.partition.takes import chains_of, stale_chains
 from tallymark_store.partition.unreadable_events import combined, find_unreadable, of_accounts
+from tallymark_store.partition.unreadable_months import events_needing_months
 from tallymark_store.wal import DamagedError, PartitionIndex, RecordKind, RecordMeta, Wal
 from tallymark_store.wal.errors import WouldWaitError
 from tallymark_store.wal.format import batch_bytes_max, parse_batch
@@ -173,6 +175,7 @@ class Appends:
         *,
         is_restricted: bool = False,
         is_correction: bool = False,
+        is_consequence: bool = False,
     ) -> Appended:
         """Store a payload that the leader itself has built, and wait for its commit.
 
@@ -181,6 +184,7 @@ class Appends:
         """
         request = OwnAppend(kind, AppendHeader(number, int(google_crc32c.value(payload)), False), payload)
         request.is_restricted, request.is_correction = is_restricted, is_correction
+        request.is_consequence = is_consequence
         self._append_without_queueing(request, None)
         return await request.future
 
@@ -389,7 +393,7 @@ class Appends:
         check: PageCheck | None,
     ) -> Prepared:
         payload, values = request.payload, partition.new_values
-        unreadable = self._find_unreadable(request, partition, checked, now_ns, check)
+        unreadable, lost = self._find_unreadable(request, partition, checked, now_ns, check)
         # In these cases the fast path was skipped only for checks that the payload has now passed.
         was_skipped = (
             (values is not None and len(payload) >= values.room.unchecked_bytes)
@@ -397,7 +401,8 @@ class Appends:
             or partition.fold.dimensions.file is not None
             or (bool(partition.fold.state.spilled.files) and now_ns < partition.spilled_until_ns())
         )
-        if was_skipped and without_memory is None and unreadable is None and may_be_fresh(request, checked):
+        has_passed = without_memory is None and unreadable is None and lost is None
+        if was_skipped and has_passed and may_be_fresh(request, checked):
             checksum = request.header.checksum
             fresh = judge.prepare_fresh(
                 partition, index, bytes(payload), checksum, now_ns, are_cells_readable=True
@@ -416,6 +421,7 @@ class Appends:
             takes=request.kind == _TAKES,
             without_memory=without_memory,
             unreadable=unreadable,
+            lost=lost,
             check=check,
         )
         if checked.derived and prepared.item is not None:
@@ -432,24 +438,34 @@ class Appends:
         checked: CheckedPayload,
         now_ns: int,
         check: PageCheck | None,
-    ) -> Unreadable | None:
-        """Return the events that need damaged files. A payload of the leader's own is refused as a whole."""
+    ) -> tuple[Unreadable | None, Mask | None]:
+        """Return the events that wait for damaged files, and those that are rejected for lost files.
+
+        A payload of the leader's own can't wait, and is refused as a whole.
+        """
         has_files = partition.fold.state.spilled.files or partition.fold.dimensions.file
         if not has_files and not partition.damaged_files and checked.refused is None:
-            return None
+            return None, None
         append_ns = partition.judged.stamp(now_ns)
-        found = find_unreadable(
+        parts = find_unreadable(
             partition, checked[:2], checked.metrics.slots, checked.derived, append_ns, check
         )
-        found = combined([found, checked.refused])
-        if found is not None:
+        if isinstance(request, OwnAppend) and request.is_consequence:
+            parts = [one for one in parts if LOST_MONTH not in one.error.details]
+        lost = None
+        if parts and not self._fitness.has_undamaged_peer(partition.partition):
+            lost = combined(one for one in parts if one.is_rejected)
+            parts = [one for one in parts if not one.is_rejected]
+        if lost is not None:
+            parts = [one._replace(events=one.events & ~lost.events) for one in parts]
+        if (found := combined([*parts, checked.refused])) is not None:
             self._on_damage(partition, found.error)
             self._led.serving(partition.partition)  # raises if the totals are now being recounted
             found = found._replace(can_fail_over=self._fitness.has_undamaged_peer(partition.partition))
             if isinstance(request, OwnAppend):
                 refusal = found.refusal
                 raise UnavailableError(refusal.message, code=refusal.code, retriable=found.can_fail_over)
-        return found
+        return found, None if lost is None else lost.events
 
     async def _respond_later(
         self,
@@ -509,8 +525,20 @@ class Appends:
         data, columns, metrics = checked[:3]
         read = functools.partial(self._read_verdicts, number)
         now_ns = self._clock.wall_ns(number)
+        needing = events_needing_months(partition, checked[:2], metrics.slots)
+        lost = combined(one for one in needing if one.is_rejected)
         prepared = judge.prepare(
-            partition, index, data, columns, checksum, metrics, now_ns, read, stores=False, check=check
+            partition,
+            index,
+            data,
+            columns,
+            checksum,
+            metrics,
+            now_ns,
+            read,
+            stores=False,
+            lost=None if lost is None else lost.events,
+            check=check,
         )
         if prepared.has_unusual_value:
             prepared = with_value_warnings(partition.judged, prepared, data, columns)

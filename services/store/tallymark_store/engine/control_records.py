@@ -25,7 +25,9 @@ from tallymark_protocol.errors import (
     TallymarkError,
     UnavailableError,
 )
+from tallymark_protocol.messages import UnadjustedChanges
 from tallymark_protocol.periods.account_months import NO_BILLINGS, is_monthly
+from tallymark_protocol.periods.bill_periods import month_name
 from tallymark_protocol.wire.codec import encode
 from tallymark_store.engine.committer import Committer
 from tallymark_store.engine.definitions import Definitions
@@ -42,6 +44,7 @@ from tallymark_store.partition import judge
 from tallymark_store.partition.account_names import NamesChange, encode_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Control, FoldItem, Ints, Prepared
+from tallymark_store.partition.unadjusted_changes import ASSUMPTION
 from tallymark_store.partition.unreadable_events import check_changes_readable
 from tallymark_store.replication.driver import Replicating
 from tallymark_store.replication.membership import encode_members
@@ -240,6 +243,25 @@ class ControlRecords:
             )
         self._wal.check_room(len(payload))
         self._append_record(partition, RecordKind.CORRECTION, partition.epoch, payload, change)
+
+    def may_go_without(self, partition: Partition) -> bool:
+        """Return whether the leader may skip a lost file: no replica has it, and all can note it."""
+        return (
+            bool(partition.damaged_files)
+            and partition.judged.rules.version >= rules.V15_LOST_MONTHS
+            and not self._fitness.has_undamaged_peer(partition.partition)
+        )
+
+    def append_unadjusted(self, partition: Partition, change: UnadjustedChanges) -> None:
+        """Write whose stored changes go without a lost month. Raises as `append_correction`."""
+        self.append_correction(partition, change)
+        accounts = ", ".join(map(str, change.accounts))
+        _log.warning(
+            "changes of the accounts %s needed the lost month %s: %s",
+            accounts,
+            month_name(change.month),
+            ASSUMPTION,
+        )
 
     def append_reached(self, partition: Partition, reached: ReachedTotals) -> None:
         """Write the totals that have reached thresholds. Folding the record raises their alerts."""

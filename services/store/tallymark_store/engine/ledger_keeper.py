@@ -30,6 +30,7 @@ from tallymark_core.layouts import LedgerCounters
 from tallymark_framing.turns import Turns
 from tallymark_protocol.definitions.features import FeatureRecord, alerts_metric, overage_metric
 from tallymark_protocol.errors import BackpressureError, ErrorCode, TallymarkError, UnavailableError
+from tallymark_protocol.messages import UnadjustedChanges
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import SECOND_NS
 from tallymark_runtime.catalogs.metrics import MetricCatalog
@@ -378,6 +379,7 @@ class LedgerKeeper:
                         skips_measuring=skips_measuring,
                         ended=ended if (account, feature_index) in loaded else None,
                         last_month=last_month,
+                        skips_lost=self._records.may_go_without(partition),
                     )
                     _check_overage_readable(partition, feature_index, one.recount)
                 except UnreadMonthsError as error:
@@ -387,6 +389,8 @@ class LedgerKeeper:
                     damage = error  # the chain stays stale, and the other chains are recounted first
                     continue
                 done += one.work
+                if one.lost_month != NO_MONTH:
+                    self._records.append_unadjusted(partition, UnadjustedChanges(one.lost_month, [account]))
                 if one.recount.shedding is not None or ledger.is_stale(account, feature_index):
                     found.append(one)
             if not found:

@@ -43,6 +43,7 @@ class OwnEvents:
         *,
         is_restricted: bool = False,
         is_correction: bool = False,
+        is_consequence: bool = False,
     ) -> dict[int, Reason]:
         """Store events of one account in one record, or none of them if one is rejected.
 
@@ -55,7 +56,11 @@ class OwnEvents:
         """
         payload = self._encode_payload(events, partition.judged.stamp(self._clock.now_ns()))
         answer = await self._appends.append_own(
-            partition.partition, payload, is_restricted=is_restricted, is_correction=is_correction
+            partition.partition,
+            payload,
+            is_restricted=is_restricted,
+            is_correction=is_correction,
+            is_consequence=is_consequence,
         )
         if answer.chunks is None:
             return {}

@@ -245,6 +245,14 @@ class MonthRecords:
         blocks += [new.by_account for new in self._unwritten_records(kind, month)]
         return [record for block in blocks for record in block.get(account, ())]
 
+    def newest_first(self, kind: RecordKind, month: int, account: int) -> Iterator[bytes]:
+        """Yield an account's records of a kind without texts. A file is read only when it is reached."""
+        for new in reversed(self._unwritten_records(kind, month)):
+            yield from reversed(new.by_account.get(account, ()))
+        for file in reversed(self._files_with_kind(kind, month)):
+            for block in file.blocks(kind, account, account):
+                yield from reversed(self._read_cached_block(file, block).get(account, ()))
+
     def scan(self, kind: RecordKind, month: int, after: int = -1) -> Iterator[Entry]:
         """Yield the accounts greater than `after` in ascending order, each with its records.
 

@@ -58,6 +58,7 @@ Every log begins with version 1. Each later version applies from its first offse
   The allowance for a window's unpaid rest doesn't roll over (`ledger.grants.windows`).
   Billing days, and the anchors and trials' ends that depend on other calls, follow from the facts (ADR 80).
   An adjustment may be divided or reopened, and knows the times of its usage (ADR 82).
+  An event may have the verdict MONTH_LOST, and a record may name whose changes a lost month lacks (ADR 59).
 
 After an earlier state of a log is restored, the log begins a new **history** (`engine.histories`): its alerts
 get names and positions that no alert in the lost part had. After a backup is restored, the periods that were
@@ -138,6 +139,7 @@ V15_SHED_SHORTENED_MONTHS: Final = 15  # the recount that cuts a month short can
 V15_LONG_CAP_WINDOWS: Final = 15  # counts follow a month that a new anchor or zone has made longer
 V15_DERIVED_BILLINGS: Final = 15  # billing days follow from the facts of subscriptions
 V15_CARRIERS: Final = 15  # the log may contain `Restated` records
+V15_LOST_MONTHS: Final = 15
 VERSION: Final = DATA_FORMAT  # the newest version that this release supports
 NEVER: Final = 2**63 - 1  # an offset that no log reaches
 

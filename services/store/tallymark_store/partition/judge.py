@@ -5,10 +5,10 @@ events, in one call to the core. `prepare` handles all other payloads; read it f
 checked first: a chunk that is already in the log gets its original response (`retried_chunks`). Events of
 erased accounts are rejected (`erased_events`), and changes of amounts are moved out of sealed periods
 (`sealed_changes`). Each event of a new chunk is then checked against its own fields and its metric's schema,
-then by its event id and the id's other form (`other_forms`), and last by whether its period is sealed or the
-store has no memory for it (`rations`). A resent event is therefore reported as a duplicate even if its
-period was sealed in the meantime. The order of the checks is part of the contract: a reason is reported only
-if all earlier checks passed.
+then by its event id and the id's other form (`other_forms`), and last by whether its period is sealed, its
+month is lost (`unreadable_months`) or the store has no memory for it (`rations`). A resent event is therefore
+reported as a duplicate even if its period was sealed in the meantime. The order of the checks is part of the
+contract: a reason is reported only if all earlier checks passed.
 
 A response may depend on an earlier event (a retried chunk, a duplicate). It then names the offset below which
 everything must be committed before the response is sent.
@@ -48,6 +48,7 @@ from tallymark_protocol.input_warnings import WarningCode
 from tallymark_protocol.messages import Appended, ChunkOutcome
 from tallymark_protocol.metric_kinds import AUDIT_CODE, MetricKind, kind_of
 from tallymark_store.fold.metrics.schemas import PayloadMetrics
+from tallymark_store.fold.rules import V15_LOST_MONTHS
 from tallymark_store.partition import (
     atomic_chunks,
     erased_events,
@@ -107,6 +108,7 @@ _ACCEPTED = int(Reason.ACCEPTED)
 _PERIOD_SEALED = int(Reason.PERIOD_SEALED)
 _ACCOUNT_ERASED = int(Reason.ACCOUNT_ERASED)
 _MEMORY_FULL = int(Reason.MEMORY_FULL)
+_MONTH_LOST = int(Reason.MONTH_LOST)
 
 # The words of a chunk table's entry in the order in which `ProducerWindows.judge` expects them.
 _JUDGED_WORDS = np.array([PRODUCER_WORD, SEQUENCE_WORD, CHECKSUM_WORD, FIRST_SENT_WORD])
@@ -212,6 +214,7 @@ def prepare(
     stores: bool = True,
     without_memory: Mask | None = None,
     unreadable: Unreadable | None = None,
+    lost: Mask | None = None,
     check: PageCheck | None = None,
 ) -> Prepared:
     """Judge a validated payload, and build its record and its response.
@@ -232,6 +235,7 @@ def prepare(
         stores: False for a dry run, which remembers nothing and only computes the response.
         without_memory: a mask of the events to reject because memory is nearly full, or None.
         unreadable: the events that need damaged files (`unreadable_events`). Their chunks are refused.
+        lost: a mask of the events to reject because they need a lost file, or None.
         check: is called with the file blocks of event ids before they are read. If it raises, nothing is
             remembered.
     """
@@ -250,8 +254,11 @@ def prepare(
     if partition.judged.schemas.sealed_carrying_slots:
         moved = _retime_sealed_changes(partition, index, payload, columns, slots, append_ns, check)
         if moved is not None:
+            if lost is not None:
+                lost = lost & (sent_times(payload, columns) == sent_times(moved.payload, moved.columns))
             payload, columns, checksum = moved
-    if takes and stores and redacted is None and without_memory is None and unreadable is None:
+    barred = _barred_events(partition, n, without_memory, lost)
+    if takes and stores and redacted is None and barred is None and unreadable is None:
         remaining = judge_fitting_takes(ledger, payload, columns, partition.judged.schemas, slots, append_ns)
         if remaining is not None:
             fresh = prepare_fresh(
@@ -287,7 +294,7 @@ def prepare(
             slots,
             append_ns,
             verdicts,
-            without_memory,
+            barred,
             forms,
             check,
             refused,
@@ -307,7 +314,7 @@ def prepare(
                 slots,
                 append_ns,
                 found,
-                without_memory,
+                barred,
                 forms,
                 stores=stores,
                 check=check,
@@ -370,6 +377,20 @@ def prepare(
         refused=refused,
         has_unusual_value=has_unusual_value,
     )
+
+
+def _barred_events(
+    partition: Partition, count: int, without_memory: Mask | None, lost: Mask | None
+) -> Bytes | None:
+    """Return the verdict that this store's state gives each new event, or 0; None if there is none."""
+    if without_memory is None and lost is None:
+        return None
+    barred = np.zeros(count, dtype=np.uint8)
+    if without_memory is not None:
+        barred[without_memory] = _MEMORY_FULL
+    if lost is not None:
+        barred[lost] = _MONTH_LOST if partition.judged.rules.version >= V15_LOST_MONTHS else _PERIOD_SEALED
+    return barred
 
 
 def _retime_sealed_changes(
@@ -460,7 +481,7 @@ def _judge_each_event(
     slots: Ints,
     append_ns: int,
     verdicts: Bytes,
-    without_memory: Mask | None,
+    barred: Bytes | None,
     forms: OtherForms | None,
     *,
     stores: bool,
@@ -470,7 +491,7 @@ def _judge_each_event(
     schemas = partition.judged.schemas
     stored = core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
     has_ids = columns[C_ID_ENCODING] == PLAIN
-    rejected = sealed_or_memory_full(partition, payload, columns, slots, append_ns, verdicts, without_memory)
+    rejected = sealed_or_barred(partition, payload, columns, slots, append_ns, verdicts, barred)
     if rejected is None and not has_ids:
         return NO_OFFSETS, stored
     originals = NO_OFFSETS
@@ -492,19 +513,19 @@ def _judge_each_event(
     return originals, len(verdicts) - int(np.count_nonzero(verdicts))
 
 
-def sealed_or_memory_full(
+def sealed_or_barred(
     partition: Partition,
     payload: Bytes,
     columns: Ints,
     slots: Ints,
     append_ns: int,
     verdicts: Bytes,
-    without_memory: Mask | None,
+    barred: Bytes | None,
 ) -> Bytes | None:
-    """Return PERIOD_SEALED, MEMORY_FULL or 0 for each event; None if neither verdict can apply."""
+    """Return PERIOD_SEALED, the verdict in `barred`, or 0 for each event; None if neither can apply."""
     schemas = partition.judged.schemas
     earliest_ns = 0 if columns[C_TIME_ENCODING] == ABSENT else partition.judged.rules.announced.sealed_ns
-    if not schemas.has_grace and not earliest_ns and without_memory is None:
+    if not schemas.has_grace and not earliest_ns and barred is None:
         return None
     rejected = np.zeros(len(verdicts), dtype=np.uint8)
     if schemas.has_grace:
@@ -524,8 +545,8 @@ def sealed_or_memory_full(
             is_log = np.array([code == AUDIT_CODE or kind_of(code) is MetricKind.SENT for code in codes])
             is_entry = is_log[metric_numbers(payload, columns)]
             rejected[is_early & ~is_entry] = _PERIOD_SEALED
-    if without_memory is not None:
-        rejected[without_memory & (rejected == 0)] = _MEMORY_FULL
+    if barred is not None:
+        np.copyto(rejected, barred, where=rejected == 0)
     return rejected
 
 
@@ -537,7 +558,7 @@ def _judge_takes(
     slots: Ints,
     append_ns: int,
     verdicts: Bytes,
-    without_memory: Mask | None,
+    barred: Bytes | None,
     forms: OtherForms | None,
     check: PageCheck | None,
     refused: list[Refusal],
@@ -552,8 +573,8 @@ def _judge_takes(
     n = len(verdicts)
     core.judge_events(payload, columns, slots, schemas.arrays.native, append_ns, verdicts)
     has_ids = columns[C_ID_ENCODING] == PLAIN
-    rejected = sealed_or_memory_full(
-        partition, payload, columns, slots, append_ns, verdicts, None if has_ids else without_memory
+    rejected = sealed_or_barred(
+        partition, payload, columns, slots, append_ns, verdicts, None if has_ids else barred
     )
     if rejected is not None:
         np.copyto(verdicts, rejected, where=verdicts == _ACCEPTED)
@@ -566,8 +587,8 @@ def _judge_takes(
     floor, base = partition.judged.times.floor(index, append_ns), index.log_end
     looked_up = ids.look_up_only()
     original = _look_up_ids(partition, looked_up, forms, verdicts, base=base, floor=floor, check=check)
-    if without_memory is not None:  # after the look-up, because the retry of a reservation needs no room
-        verdicts[without_memory & (verdicts == _ACCEPTED)] = _MEMORY_FULL
+    if barred is not None:  # after the look-up, because the retry of a reservation needs no room
+        np.copyto(verdicts, barred, where=verdicts == _ACCEPTED)
     keys: list[tuple[Hashable, ...]] = [
         ((lo, hi),) if wants else ()
         for lo, hi, wants in zip(ids.keys_lo.tolist(), ids.keys_hi.tolist(), ids.wants.tolist(), strict=True)

@@ -77,6 +77,7 @@ class Unreadable(NamedTuple):
     events: npt.NDArray[np.bool_]
     error: FileDamagedError
     can_fail_over: bool = False  # another replica is about to lead, so the caller's retries will succeed
+    is_rejected: bool = False  # the events don't wait for the file, but get the verdict MONTH_LOST
 
     @property
     def refusal(self) -> WireError:

@@ -2,7 +2,8 @@
 
 A replica never skips a committed record, so a logged event whose cells can't be read would stop the
 partition. An id that can't be looked up may be a duplicate. The leader therefore refuses the chunk of such an
-event with a retriable error, and stores the payload's other chunks.
+event with a retriable error, and stores the payload's other chunks. If the file is lost, no retry would
+help, so the judge rejects the event alone.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.fold.metrics.wanted_values import WantedValues, property_sets
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.event_ids import hash_event_ids
-from tallymark_store.partition.judge import sealed_or_memory_full
+from tallymark_store.partition.judge import sealed_or_barred
 from tallymark_store.partition.other_forms import OtherForms
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Unreadable
-from tallymark_store.partition.unreadable_months import with_unreadable_months
+from tallymark_store.partition.unreadable_months import events_needing_months
 from tallymark_store.wal.pages import Loadable, PageCheck
 
 
@@ -34,8 +35,8 @@ def find_unreadable(
     derived: Sequence[tuple[int, str]],
     append_ns: int,
     check: PageCheck | None,
-) -> Unreadable | None:
-    """Return the events of a validated payload that need damaged bytes; None if there are none.
+) -> list[Unreadable]:
+    """Return the events of a validated payload that need damaged bytes, in groups that may be empty.
 
     Cells and dimension values are always verified. Event ids are checked here only while an id file is
     known to be damaged: the judge verifies the blocks that it reads.
@@ -52,25 +53,25 @@ def find_unreadable(
     found = [
         _with_unreadable_cells(partition, payload, slots, append_ns, check),
         _with_unreadable_values(partition, payload, slots, check),
-        with_unreadable_months(partition, payload, slots),
+        *events_needing_months(partition, payload, slots),
     ]
     for metric_index, code in derived:
         own = np.where(np.arange(len(slots)) == metric_index, judged.schemas.slot_of(code), -1)
         found.append(_with_unreadable_cells(partition, payload, own, append_ns, check))
         found.append(_with_unreadable_values(partition, payload, own, check))
-        found.append(with_unreadable_months(partition, payload, own))
+        found += events_needing_months(partition, payload, own)
     data, columns = payload
     has_ids = bool(partition.damaged_files) and columns[C_ID_ENCODING] == PLAIN
     if not has_ids and not any(found):
-        return None
+        return []
     verdicts = np.zeros(int(columns[C_EVENTS]), dtype=np.uint8)
     core.judge_events(data, columns, slots, judged.schemas.arrays.native, append_ns, verdicts)
     # An event that is rejected anyway needs no cells.
     is_counted = verdicts == 0
-    sealed = sealed_or_memory_full(partition, data, columns, slots, append_ns, verdicts, None)
+    sealed = sealed_or_barred(partition, data, columns, slots, append_ns, verdicts, None)
     if sealed is not None:
         is_counted &= sealed == 0
-    parts = [Unreadable(one.events & is_counted, one.error) for one in found if one is not None]
+    parts = [one._replace(events=one.events & is_counted) for one in found if one is not None]
     if has_ids:
         ids = hash_event_ids(data, columns, slots, judged.schemas.arrays, verdicts)
         forms = OtherForms.of(partition, data, columns, slots)
@@ -83,7 +84,7 @@ def find_unreadable(
                     wants = np.where(ids.wants != 0, forms.wants, np.uint8(0))
                     events[file.unreadable_keys(forms.keys_lo, forms.keys_hi, wants)] = True
                 parts.append(Unreadable(events, file.damage("an event's id can't be checked")))
-    return combined(parts)
+    return parts
 
 
 def of_accounts(payload: tuple[Bytes, Ints], damaged: Mapping[int, FileDamagedError]) -> Unreadable:
@@ -133,7 +134,12 @@ def _with_unreadable_cells(
     events = np.zeros(int(payload[1][C_EVENTS]), dtype=np.bool_)
     if not core.find_unreadable_events(*payload, append_ns, slots, *natives, events):
         return None
-    return Unreadable(events, state.spilled.damaged())
+    error = state.spilled.damaged()
+    # The core doesn't tell which event needs which file.
+    is_rejected = error.is_lost and all(
+        file.is_lost for file in state.spilled.files if file.name in partition.damaged_files
+    )
+    return Unreadable(events, error, is_rejected=is_rejected)
 
 
 def _with_unreadable_values(

@@ -234,6 +234,7 @@ class CheckpointRepair:
     def list_losses(self) -> None:
         """Record what each remaining damaged file costs. Give up data where the operator has allowed that."""
         context = self._context
+        self._mark_lost_files()
         for file in self._damaged_month_files():
             self._list_lost_month(file)
         for name in list(self._damaged):
@@ -252,9 +253,36 @@ class CheckpointRepair:
                     "With --accept-loss they are accepted, and an event that is sent again may count twice",
                 )
             elif name.startswith(checkpoint.CELLS):
-                context.lost("checkpoints", name, f"{why}. Its month's totals and late events are refused")
+                sentence = f"{why}. Its month's totals and late events are refused"
+                context.lost("checkpoints", name, f"{sentence}. {self._way_out(name)}")
             else:
                 context.lost("checkpoints", name, f"{why}. Its alerts can't be read")
+
+    def _mark_lost_files(self) -> None:
+        """Write into the manifest which damaged files of months and cells the operator has given up."""
+        state, manifest = self.state, self._manifest
+        if state is None or manifest is None:
+            return
+        files, accepts = (
+            [*state.fold.month_records.files, *state.fold.state.spilled.files],
+            self._context.accepts_loss,
+        )
+        for file in files:
+            file.is_lost = file.name in self._damaged and (accepts or file.is_lost)
+        if (lost := [file.name for file in files if file.is_lost]) != manifest.lost_files:
+            self._manifest = msgspec.structs.replace(manifest, lost_files=lost)
+            checkpoint.publish(self._disk, self._manifest)
+
+    def _way_out(self, name: str) -> str:
+        assert self._manifest is not None, "it lists the file"
+        if name not in self._manifest.lost_files:
+            return "Late events wait for the file, until --accept-loss lets outboxes and later bills go on"
+        if name.startswith(checkpoint.CELLS):
+            return "The loss is accepted: outboxes keep such events aside, and go on"
+        return (
+            "The loss is accepted: changes and late events that need the file are refused. A change that is "
+            "stored already gets no adjustment for that month, and `tallymark status` then names its account"
+        )
 
     def _list_lost_month(self, file: MonthFile) -> None:
         context, months = self._context, self._months()
@@ -277,8 +305,9 @@ class CheckpointRepair:
         bills = months.lost_bills(file.month)
         sentence += (
             f". {len(bills):,} closed bills of {month_name(file.month)} are refused, and so are that month's "
-            "other answers that need the file, such as lists of bills and past balances"
+            "other answers that need the file, such as lists of bills and past balances. "
         )
+        sentence += self._way_out(file.name)
         context.lost("checkpoints", file.name, sentence, bills)
         del self._damaged[file.name]
 

@@ -32,11 +32,14 @@ class MonthsSplit:
         records = fold.month_records
         flush = records.begin_flush()
         flushed = write_months(folder, fold.partition, fold.applied, flush)
-        if flushed.damage:
-            raise flushed.damage[0]
+        for error in flushed.damage:
+            if not error.is_lost:
+                raise error
         records.end_flush(flush, flushed)
         for file in records.files:
-            if file.name not in self._has_records:
+            if file.is_lost:  # it may have had records of any successor
+                self._has_records[file.name] = [True] * len(self._disks)
+            elif file.name not in self._has_records:
                 self._has_records[file.name] = self._split_file(file)
         return [
             [name for name in records.names if self._has_records[name][successor]]

@@ -259,6 +259,7 @@ class PartitionSplit:
         snapshot = snapshot_of(fold)
         parts |= totals_parts(snapshot)
         month_files = self._months.split(fold, self.checkpoint_folder)
+        lost = [file for file in fold.month_records.files if file.is_lost]
         accounts = AccountState(self._successors, self._owners, parts, fold)
         for successor, totals in enumerate(self._totals.split_memory(fold, snapshot)):
             number, disk = self._successors.numbers[successor], self._checkpoints[successor]
@@ -279,14 +280,14 @@ class PartitionSplit:
                 # Another store accepts a checkpoint as a snapshot only if it lists members.
                 memberships=[(-1, [(copy.node_id, copy.copy_id)])],
                 id_files=[range_of(file) for file in self._ids.files[successor]],
-                entries={},
+                entries={file.name: file.entry_of_lost_part(number) for file in lost},
                 cell_files=totals.cell_files,
                 dimension_file="",
                 alert_files=manifest.alert_files if number == fold.partition else [],
             )
             listed = checkpoint.with_month_files(listed, month_files[successor])
             checkpoint.write_container(disk, listed.state_file, state)
-            checkpoint.publish(disk, verified(disk, listed))
+            checkpoint.publish(disk, verified(disk, listed, listed.lost_files))
             if earlier := checkpoint.unlisted_files(disk.list(), listed):
                 checkpoint.remove(disk, earlier)
             self._raw_events.publish(successor, self._archive, copy.copy_id)

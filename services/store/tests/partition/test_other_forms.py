@@ -132,5 +132,5 @@ def test_a_damaged_file_refuses_the_events_whose_other_form_it_may_have() -> Non
         send(driver, ("101", 5))
     partition.damaged_files[file.name] = damage.value.message
     data, columns, slots = checked(driver, [event(1, "sum", id=encode_event_id(one)) for one in ("101", "7")])
-    unreadable = find_unreadable(partition, (data, columns), slots, [], BASE, None)
+    (unreadable,) = find_unreadable(partition, (data, columns), slots, [], BASE, None)
     assert unreadable.events.tolist() == [True, False]

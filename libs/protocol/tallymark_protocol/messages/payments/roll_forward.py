@@ -159,6 +159,7 @@ class AccountCredits(Message, frozen=True):
     texts: dict[int, tuple[str, str]] = {}  # by a grant's offset, its label and Stripe's id
     # Whether a recurring grant of the `REVIEWED_MONTHS` is or was paid. Its past isn't in any state.
     has_recurring: bool = False
+    lost: list[int] = []  # the months that `records` lacks, because their files are lost
 
 
 class CreditsRead(Message, frozen=True, tag="credits_read"):

@@ -58,7 +58,7 @@ _SHOWN_MAX = 100  # findings; all are in the JSON document
     "--accept-loss",
     "accepts_loss",
     is_flag=True,
-    help="With --repair: go on without what can't be repaired, for example with a backup's earlier bills.",
+    help="With --repair: give up what can't be repaired, so that outboxes and later bills go on.",
 )
 @click.argument("target", required=False)
 @with_options

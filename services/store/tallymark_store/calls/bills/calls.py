@@ -36,6 +36,7 @@ from tallymark_protocol.messages import (
     RollForwardsStore,
     StoreBills,
     StoredBills,
+    UnadjustedChanges,
     View,
 )
 from tallymark_protocol.metric_kinds import PLANS_UID
@@ -61,7 +62,7 @@ from tallymark_store.fold.billing.bill_pages import encode_page
 from tallymark_store.fold.billing.correction_steps import ClosedPage, Restated
 from tallymark_store.fold.billing.roll_forwards import last_final_month, record_among, with_closing
 from tallymark_store.fold.month_records import RecordKind
-from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V15_CARRIERS, V15_ROLL_FORWARDS
+from tallymark_store.fold.rules import V12_PLANS_AND_BILLS, V15_CARRIERS, V15_LOST_MONTHS, V15_ROLL_FORWARDS
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.damage import refuse_damaged
@@ -286,6 +287,11 @@ class BillCalls:
             _require_roll_forwards(self._store, partition)
             if is_new := await self._is_new_roll_forward(partition, call):
                 append(partition, call)
+        elif isinstance(call, UnadjustedChanges):
+            if partition.judged.rules.version < V15_LOST_MONTHS:
+                refused = call.accounts
+            else:
+                self._store.control_records.append_unadjusted(partition, call)
         else:
             append(partition, call)
         await self._parts.corrections.wait_folded(partition)

@@ -33,6 +33,7 @@ from tallymark_store.fold.billing.roll_forwards import (
     record_among,
 )
 from tallymark_store.fold.month_records import RecordKind
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger import key_of
 from tallymark_store.ledger.features.versions import Versions
 from tallymark_store.ledger.history.credits import MonthlyCredits, replayed_credits
@@ -204,7 +205,9 @@ class _Page:
             is_first = self._final.stop == NO_MONTH + 1
             first = self._first_month(account, rows, names) if is_first else self._final.stop
         first = max(first, self._final.start)
-        stored = {} if ids or not rows else self._stored_months(account, range(first - 1, month + 1))
+        stored, lost = (
+            ({}, []) if ids or not rows else self._stored_months(account, range(first - 1, month + 1))
+        )
         has_recurring = self._has_recurring(account, rows, first - REVIEWED_MONTHS)
         if self._read.accounts is None:
             first = max([first - 1, *stored]) + 1  # an unfinished closing has stored these months
@@ -219,7 +222,9 @@ class _Page:
                 found = replayed_credits(ended, account, feature_index, names, starts, self._deleted_ns)
             elif not self._record.deleted:
                 found = MonthlyCredits(unknown=dict.fromkeys(months, _UNTRACKED))
-        return replace(self._answer_for(account, first, found, stored), has_recurring=has_recurring)
+        return replace(
+            self._answer_for(account, first, found, stored), has_recurring=has_recurring, lost=lost
+        )
 
     def _has_recurring(self, account: int, rows: Sequence[int], month: int) -> bool:
         """Return whether a recurring grant that is or was paid has lasted into a month."""
@@ -244,13 +249,18 @@ class _Page:
             }
         return AccountCredits(account, name, first, *found, stored, texts)
 
-    def _stored_months(self, account: int, months: range) -> dict[int, bytes]:
-        kind, uid = RecordKind.ROLL_FORWARD, self._record.uid
-        return {
-            month: record
-            for month in self._records.months(kind)
-            if month in months and (record := record_among(self._records.of(kind, month, account), uid))
-        }
+    def _stored_months(self, account: int, months: range) -> tuple[dict[int, bytes], list[int]]:
+        """Return an account's stored roll-forwards by month, and the months whose files are lost."""
+        kind, stored, lost = RecordKind.ROLL_FORWARD, {}, []
+        for month in (one for one in self._records.months(kind) if one in months):
+            try:
+                if record := record_among(self._records.of(kind, month, account), self._record.uid):
+                    stored[month] = record
+            except FileDamagedError as error:
+                if not error.is_lost:
+                    raise
+                lost.append(month)
+        return stored, lost
 
     def _own_grants(self, account: int, rows: Sequence[int]) -> dict[int, str]:
         """Return the grants that the account has bought, and those whose credits a join has moved."""

@@ -2,7 +2,7 @@
 
 A late event or a backdated change may reach a month file before anybody knows of its damage. The account then
 can't be recounted or reviewed, so its open bills would be wrong. Lists, reviews and closings name the account
-as unanswered, and go on.
+as unanswered, and go on. Once the file is lost, the account's recounts and reviews go on without it.
 """
 
 from __future__ import annotations
@@ -42,6 +42,8 @@ class DamagedAccounts(NamedTuple):
         if view is View.JOINED or (view is View.SHOWN and self.read.accounts is not None):
             return False
         refuse_damaged(self.store, self.partition, error)
-        if view is View.REVIEW:
+        if view is View.REVIEW and not (
+            error.is_lost and self.store.control_records.may_go_without(self.partition)
+        ):
             self.unreviewed[account] = error
         return True

@@ -180,11 +180,18 @@ class PageAccounts:
                 records.months(RecordKind.ADJUSTMENT), range_covering_bills(ends)
             )
         for kind, month in ((kind, month) for kind, own in kinds.items() for month in own):
-            self._add_fetched(
-                await accounts_with_records(
+            try:
+                found = await accounts_with_records(
                     records, self._offload, kind, month, after=read.after, count=self._fetch_count
                 )
-            )
+            except FileDamagedError as error:
+                if kind is RecordKind.BILL and not (error.is_lost and read.view is View.REVIEW):
+                    raise
+                # Any account may be among them. Those whose bills need the file are then unanswered.
+                accounts = [*closed.ends.accounts, *self._partition.judged.ledger.subscriptions.accounts]
+                self._add_lowest_accounts(np.array(accounts, np.uint64))
+            else:
+                self._add_fetched(found)
 
     def _bill_months(self) -> Sequence[int]:
         """Return the months to which the requested bills may belong."""

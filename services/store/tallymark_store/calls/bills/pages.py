@@ -14,7 +14,7 @@ import msgspec
 from tallymark_framing.turns import Turns
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
-from tallymark_protocol.errors import InvalidRequestError
+from tallymark_protocol.errors import LOST_MONTH, InvalidRequestError
 from tallymark_protocol.messages import (
     AdjustmentLine,
     BillInfo,
@@ -142,9 +142,8 @@ class BillsPage:
                 if isinstance(error, FileDamagedError) and not self._damaged.leave_out(account, error):
                     raise
                 name = self._partition.judged.names.name_of(account) or ""
-                unanswered.append(
-                    Unanswered(account, name, error.message, isinstance(error, FileDamagedError))
-                )
+                is_damaged, lost_month = isinstance(error, FileDamagedError), error.details.get(LOST_MONTH)
+                unanswered.append(Unanswered(account, name, error.message, is_damaged, lost_month))
             if done < len(self._accounts):
                 await self._turns.step()
             if done < len(self._accounts) and (self._bytes > _PAGE_BYTES or loop.time() > until_s):
@@ -205,6 +204,8 @@ class BillsPage:
         months, layouts = self._months[account] if account in self._months else self._layouts_of(account)
         if read.view is View.REVIEW and self._ends_before_review_flag(account, layouts):
             return
+        if read.view is View.JOINED and self._partition.damaged_files:
+            layouts = [one for one in layouts if _last_end_ns(one) > read.needed_after_ns]
         await self._stored.load(account, [layout.bill for layout in layouts])
         own = self._adjustments_of(account, months, layouts)
         is_kept = bool(own) or read.accounts is not None
@@ -342,7 +343,12 @@ class BillsPage:
     def _adjustments_of(
         self, account: int, months: AccountMonths, layouts: list[Layout]
     ) -> list[AdjustmentLine]:
-        found = self._stored.adjustments(account, months, [layout.bill for layout in layouts])
+        needed = (
+            _adjusted_times(layouts)
+            if self._partition.damaged_files and self._read.view >= View.REVIEW
+            else None
+        )
+        found = self._stored.adjustments(account, months, [layout.bill for layout in layouts], needed)
         if not found or self._read.view >= View.REVIEW:
             return found
         bills = {(account, layout.bill.end_ns) for layout in layouts if layout.has_adjustments}
@@ -496,6 +502,26 @@ class BillsPage:
             return FeatureLine(*fields)
         paid = paid_so_far(judged.ledger, account, subject.number, month, judged.stamp(self._layouts.now_ns))
         return FeatureLine(*fields, debt_incurred=month.debt_incurred, debt_paid=paid)
+
+
+def _last_end_ns(layout: Layout) -> int:
+    """Return by when a bill and all its lines have ended."""
+    return max([layout.bill.end_ns, *(spec.end_ns for spec in (*layout.usage, *layout.features))])
+
+
+def _adjusted_times(layouts: Sequence[Layout]) -> Period:
+    """Return the first and the last of the last instants of all adjustments of some bills' lines.
+
+    A line of a metric with a grace period may have adjustments of its sealed parts.
+    """
+    lasts = [layout.bill.end_ns - 1 for layout in layouts]
+    for spec in (spec for layout in layouts for spec in (*layout.usage, *layout.features)):
+        source = spec.subject.source
+        lasts += (
+            spec.end_ns - 1,
+            spec.start_ns if source.has_grace and not source.is_feature else spec.end_ns - 1,
+        )
+    return Period(min(lasts, default=0), max(lasts, default=0))
 
 
 def _may_adjust(adjustments: list[AdjustmentLine], bill: BillInfo) -> bool:

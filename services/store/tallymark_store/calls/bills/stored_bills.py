@@ -124,8 +124,15 @@ class StoredBillReader:
         texts = self._records.of(RecordKind.EARLIER_BILL_TEXTS, period.month, account)
         return self._decoder.bill(records, texts, period.end_ns)
 
-    def _stored_adjustments(self, account: int, closed: Sequence[BillPeriod]) -> list[AdjustmentLine]:
+    def _stored_adjustments(
+        self, account: int, closed: Sequence[BillPeriod], needed: Period | None
+    ) -> list[AdjustmentLine]:
         months = self._adjustment_months(closed)
+        if needed is not None:
+            damaged = {
+                file.month for file in self._records.files if file.name in self._partition.damaged_files
+            }
+            months = sorted({*months} - damaged | {*months_within(months, needed)})
         try:
             return self._adjustments.of(account, months)
         except FileDamagedError:
@@ -136,17 +143,18 @@ class StoredBillReader:
             return self._adjustments.of(account, months, earlier=set(months) - lacking)
 
     def adjustments(
-        self, account: int, months: AccountMonths, bills: Iterable[BillPeriod]
+        self, account: int, months: AccountMonths, bills: Iterable[BillPeriod], needed: Period | None
     ) -> list[AdjustmentLine]:
         """Return an account's open adjustments, and at least those settled by the given bills, oldest first.
 
-        A review also gets all adjustments of the lines in the requested period.
+        A review also gets all adjustments of the lines in the requested period. With `needed`, it goes
+        without those of the damaged months outside that range.
         """
         found: list[AdjustmentLine] = []
         closed = self._closed_periods(account, bills)
         if not closed and self._view < View.REVIEW and account not in self._adjustments.by_account:
             return found
-        for line in self._stored_adjustments(account, closed):
+        for line in self._stored_adjustments(account, closed, needed):
             start_ns, end_ns = line.change.start_ns, line.change.end_ns
             # In a time zone that is ahead of UTC, a month ends before its bill's calendar month does.
             is_month = end_ns - start_ns > 2 * DAY_NS and months.billing_at(end_ns) is None

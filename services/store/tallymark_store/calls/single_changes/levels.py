@@ -48,6 +48,7 @@ from tallymark_store.fold.level_cells import LEVEL_START, has_levels
 from tallymark_store.fold.reads.account_totals import group_rows, period_cell_stats, running_amount
 from tallymark_store.fold.rules import V12_PLANS_AND_BILLS
 from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.unreadable_months import check_change
 from tallymark_store.wal import DamagedError
 
 _ATTEMPTS_MAX: Final = 64  # retries while older SDKs set the same level concurrently
@@ -147,7 +148,7 @@ class Levels:
                     change = Event(
                         account, code, level - amount, time_ns, {**properties, LEVEL: str(level)}, id=event_id
                     )
-                    if await self._own_events.store(partition, [change]):
+                    if await self._own_events.store(partition, [change], is_consequence=True):
                         break  # the change was rejected: the period is sealed
                     amount = level
 
@@ -193,7 +194,7 @@ class Levels:
             raise InvalidRequestError(
                 "the time of a level must be in 1970 or later, and at most an hour in the future"
             )
-        partition.judged.rules.announced.check_change(time_ns, "the level")
+        check_change(partition, time_ns, "the level", [account])
         if schema.grace_seconds is not None and time_ns < months.open_since(
             schema, metric.zone, self._store.control_records.sealing_ns(partition)
         ):

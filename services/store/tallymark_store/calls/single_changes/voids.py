@@ -352,7 +352,10 @@ class Void:
                 self._check_adjustable(event.account_id, event.event_time_ns)
                 raise sealed_error()
             if reason.rejected and reason not in {Reason.CONFLICT, Reason.REFUSED_TOGETHER}:
-                raise InvalidRequestError(f"the event can't be corrected this way: {outcome_text(reason)}")
+                raise InvalidRequestError(
+                    f"the event can't be corrected this way: {outcome_text(reason)}",
+                    details={"reason": int(reason)},
+                )
         if 0 in refused:
             return None
         return VoidResult(event, self._call.reason, True, recounts=plan.recounts)

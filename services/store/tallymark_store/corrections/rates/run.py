@@ -44,6 +44,7 @@ from tallymark_store.ledger.features.lowered_rates import has_higher_rate, lower
 from tallymark_store.ledger.features.versions import OWN_EVENTS, Usage, UsageSlot, Versions
 from tallymark_store.ledger.records import BackdatedRates, LowerRates, encode_ledger_change
 from tallymark_store.partition.partition import Partition
+from tallymark_store.partition.unreadable_months import check_change
 from tallymark_store.queries.daily_costs import CostSlot, cost_slots
 from tallymark_store.queries.raw_reads import Window
 from tallymark_store.queries.scan.erased_events import without_erased
@@ -189,9 +190,10 @@ class _Repricing:
         change = LowerRates(self._rates, self._usage.rows(), self._caps.rows())
         if len(encode_ledger_change(change)) > limits.REQUEST_BYTES_MAX:
             raise _too_large()
+        accounts = {row.account for row in change.rows}
+        check_change(partition, self._rates.since_ns, "the change of the rates", accounts)
         if not is_preview:
             assert first == partition.log_end, "the differences have every event below the record"
-            partition.judged.rules.announced.check_change(self._rates.since_ns, "the change of the rates")
             store.control_records.append_ledger_change(partition, change)
             store.ledger_keeper.write_pending(partition)
         return self._usage.result()

@@ -21,6 +21,7 @@ from tallymark_protocol.messages import (
     RollForwardsEnd,
     RollForwardsStore,
     Settlement,
+    UnadjustedChanges,
 )
 from tallymark_protocol.messages.line_fields import stored_form
 from tallymark_protocol.periods.bill_periods import month_bounds, month_name
@@ -65,6 +66,7 @@ class Bills(msgspec.Struct):
     # From rules version 15 on: by month, `ended_ns` of each `RollForwardsEnd` that no other one includes.
     roll_forwards: dict[int, int] = {}
     changed: dict[str, tuple[int, int]] = {}  # by adjustment id: `AdjustmentLine.changed`
+    unadjusted: dict[int, list[int]] = {}  # by account: the lost months that its stored changes have needed
 
     def apply(
         self,
@@ -107,6 +109,9 @@ class Bills(msgspec.Struct):
             add_records(change, records)
         elif isinstance(change, RollForwardsEnd):
             self.roll_forwards = with_closing(self.roll_forwards, change)
+        elif isinstance(change, UnadjustedChanges):
+            for account in change.accounts:
+                self.unadjusted[account] = sorted({*self.unadjusted.get(account, ()), change.month})
         else:
             flags.clear(change, offset)
 
@@ -202,14 +207,15 @@ class Bills(msgspec.Struct):
             own(self.awaited),
             self.roll_forwards,
             named(self.changed),
+            own(self.unadjusted),
         )
 
     def encoded(self) -> bytes:
         """Encode the state for checkpoints and digests. An empty state encodes as no bytes."""
         others = self.details, self.levels.metrics, self.awaited, self.closed.ends, self.roll_forwards
-        if self.flags == ReviewFlags() and not any(others):
+        if self.flags == ReviewFlags() and not any(others) and not self.unadjusted:
             return b""
-        fields = _fields_to_encode(self, ("differences", "awaited", "roll_forwards", "changed"))
+        fields = _fields_to_encode(self, ("differences", "awaited", "roll_forwards", "changed", "unadjusted"))
         fields["details"] = {name: stored_form(one) for name, one in self.details.items()}
         if self.differences:
             fields["differences"] = {name: stored_form(lines) for name, lines in self.differences.items()}

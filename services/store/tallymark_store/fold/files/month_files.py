@@ -29,10 +29,11 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
+from tallymark_protocol.errors import LOST_MONTH
 from tallymark_protocol.periods.bill_periods import month_name
 from tallymark_runtime.disk import Disk
 from tallymark_store.fold.files.file_headers import Header
-from tallymark_store.immutable_files import FileEntry, ImmutableFile
+from tallymark_store.immutable_files import Fault, FileDamagedError, FileEntry, ImmutableFile
 
 Block = dict[int, list[bytes]]  # records by account, in the order of the accounts
 
@@ -82,6 +83,21 @@ class MonthFile(ImmutableFile):
     def memory_bytes(self) -> int:
         """The memory that the index takes."""
         return 0 if self._index is None else self._index.nbytes
+
+    def damage(
+        self, reason: str = "a checksum doesn't match", position: int = -1, fault: Fault = Fault.CORRUPT
+    ) -> FileDamagedError:
+        """Return the error for damage in this file. It tells other nodes if the month is lost."""
+        error = super().damage(reason, position, fault)
+        if self.is_lost:
+            error.details[LOST_MONTH] = self.month
+        return error
+
+    def entry_of_lost_part(self, partition: int) -> FileEntry:
+        """Return an entry for a successor's part of this lost file. No file matches it."""
+        kinds = sum(1 << kind for kind in self.kinds)
+        head = _HEADER.pack(partition, kinds, 1, _HEADER.size, 0, 0, self.month, 0)
+        return FileEntry(_HEADER.size + 8 * _COLUMNS, 0, head)
 
     def _parse_head(self, head: bytes) -> int:
         kinds, blocks, index_at, record_bytes, digest, month, index_crc = _HEADER.unpack(self, head)

@@ -15,6 +15,7 @@ from tallymark_protocol.messages import Credit, CreditState
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.history.queued_replay import QueuedReplayer
 from tallymark_store.ledger.notes import AccountSettled
 from tallymark_store.ledger.recount.account_grants import AccountGrants
@@ -22,12 +23,13 @@ from tallymark_store.ledger.recount.debt import ONE_TIME, WRITE_OFF
 from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.replay_state import ReplayGrant, WindowCounter
 from tallymark_store.ledger.recount.reserved_usage import ReservedUsage
-from tallymark_store.ledger.recount.shedding import ReplayRange, replay_ranges
+from tallymark_store.ledger.recount.shedding import ReplayRange, range_after_loss, replay_ranges
 from tallymark_store.ledger.recount.unmoved_amounts import Amounts, missed_amounts
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.marks import UNMARKED
 
 _DELETED: Final = "retention has deleted the usage of this month"
+_LOST: Final = "a file with the usage of this or a later month is lost"
 _UNSPLIT: Final = "an earlier release has counted the usage around this month's start or end as one sum"
 _UNDATED: Final = "an earlier release has moved paid credits in a join, and hasn't kept when"
 
@@ -58,13 +60,18 @@ def replayed_credits(
         starts: by month in rising order, its start; for a month that hasn't begun, the instant after now.
         deleted_ns: when the feature was deleted, or TIME_END_NS.
     """
-    grants, replay_range = AccountGrants(ended.ledger, account, feature_index), None
+    grants, replay_range, why = AccountGrants(ended.ledger, account, feature_index), None, _DELETED
     first_ns, last_ns = min(starts.values()), max(starts.values())
     if first_ns < grants.shed.point.time_ns:
         # The month after the last one has the settlements that draw on its grants.
         ranges = replay_ranges(ended, grants, Period(first_ns, last_ns + 1))
-        replay_range = next(ranges)._replace(expected_end=None)
-    return _CreditReplayer(ended.ledger, grants, names, starts, deleted_ns).run(replay_range)
+        try:
+            replay_range = next(ranges)._replace(expected_end=None)
+        except FileDamagedError as error:
+            if not error.is_lost:
+                raise
+            replay_range, why = range_after_loss(ended, grants), _LOST
+    return _CreditReplayer(ended.ledger, grants, names, starts, deleted_ns).run(replay_range, why)
 
 
 class _Watched(NamedTuple):
@@ -114,8 +121,8 @@ class _CreditReplayer(QueuedReplayer):
         self._next_ns = [max(one.starts_ns, self._stops[-1][1] - 1) for one in self._recurring]
         self._debts: dict[int, tuple[int, int]] = {}
 
-    def run(self, replay_range: ReplayRange | None) -> MonthlyCredits:
-        """Replay up to the last start."""
+    def run(self, replay_range: ReplayRange | None, why_earlier: str) -> MonthlyCredits:
+        """Replay up to the last start. `why_earlier` says why the months before the range are unknown."""
         starts, last_ns = dict(self._stops), self._stops[0][1]
         rows = self._rows_before(last_ns, replay_range)
         self._advance_to(last_ns, self._replay_rows(rows))
@@ -129,7 +136,7 @@ class _CreditReplayer(QueuedReplayer):
         unknown = {}
         for month, time_ns in starts.items():
             if time_ns < self._range.start.time_ns:
-                unknown[month] = _DELETED
+                unknown[month] = why_earlier
             elif paid_ns < time_ns and (
                 time_ns < known_ns or any(row.cost and row.start_ns < time_ns <= row.last_ns for row in rows)
             ):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -19,6 +19,7 @@ from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.periods.bill_periods import month_number
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_store.fold.month_records import MonthRecords, RecordKind
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.notes import MonthNote, SealedMonth, SealedMonthWithDebt
 from tallymark_store.ledger.state import LedgerState
 from tallymark_store.ledger.storage.starting_points import (
@@ -175,14 +176,27 @@ class EndedMonths(NamedTuple):
 
     def record(self, account: int, feature_index: int, month: int) -> EndedMonth | None:
         """Return a chain's month record for a UTC month; None if it has none."""
-        found = [
-            *self.records.of(_RECORD_KIND, month, account),
-            *self.ledger.shed.unfolded.get((month, account), ()),
-        ]
-        latest = next(
-            (one for one in map(_decode, reversed(found)) if one.feature_index == feature_index), None
+        found = chain(
+            reversed(self.ledger.shed.unfolded.get((month, account), ())),
+            self.records.newest_first(_RECORD_KIND, month, account),
         )
+        try:
+            latest = next((one for one in map(_decode, found) if one.feature_index == feature_index), None)
+        except FileDamagedError:
+            if self._has_record(account, feature_index, month):
+                raise
+            return None
         return None if latest is None or latest.start is None else latest
+
+    def _has_record(self, account: int, feature_index: int, month: int) -> bool:
+        """Return whether a chain has a record in a month, by the starting points of its later records."""
+        point = self.ledger.shed.of(account, feature_index).point
+        while point.month > month:
+            later = self.record(account, feature_index, point.month)
+            if later is None or later.start is None:
+                return True
+            point = later.start
+        return point.month == month
 
     def accounts(self, months: Iterable[int], after: int) -> Iterator[int]:
         """Yield in order the accounts above `after` with a month record of any feature in some months."""

@@ -14,9 +14,11 @@ from tallymark_core.library import core
 from tallymark_protocol import limits
 from tallymark_protocol.arithmetic import int128
 from tallymark_protocol.definitions.features import EVERY_DEFAULT
+from tallymark_protocol.errors import LOST_MONTH
 from tallymark_protocol.periods.bill_periods import month_bounds, month_number
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.zones import TIME_END_NS, UTC
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.grants.windows import NOTHING
 from tallymark_store.ledger.notes import SealedMonth
 from tallymark_store.ledger.records import (
@@ -40,6 +42,7 @@ from tallymark_store.ledger.recount.shedding import (
     build_shedding,
     months_to_load,
     outdated_shed_range,
+    range_after_loss,
     replay_ranges,
 )
 from tallymark_store.ledger.rules.cap_months import paid_month
@@ -58,6 +61,7 @@ class RecountResult(NamedTuple):
     recount: AccountRecount
     unmeasured: Period | None  # the range of event time whose raw events must be read to finish the recount
     work: int  # a deterministic measure of the time taken: about 1 for each row and each window
+    lost_month: int = NO_MONTH  # the recount needed this month, and has begun after it
 
 
 class UnreadMonthsError(Exception):
@@ -87,6 +91,7 @@ def recount_account(
     skips_measuring: bool = False,
     ended: EndedMonths | None = None,
     last_month: int = NO_MONTH,
+    skips_lost: bool = False,
 ) -> RecountResult:
     """Recount an account's usage of a feature.
 
@@ -100,9 +105,12 @@ def recount_account(
         skips_measuring: True if the raw events are gone, so that no row can be measured.
         ended: the reader of shed months, if the caller has loaded them.
         last_month: the last UTC month to shed.
+        skips_lost: whether the replay may begin after a lost month. Earlier usage then changes nothing, and
+            earlier changes of terms apply from there.
 
     Raises:
         UnreadMonthsError: a shed month has changed, and `ended` is None.
+        FileDamagedError: a shed month can't be read.
     """
     for held in ledger.reservations.of(account, feature_index).values() if last_month != NO_MONTH else ():
         # Don't shed the windows on which the reservation's settlement may still draw.
@@ -121,9 +129,17 @@ def recount_account(
             return replayer.run(None, measured, now_ns, sealed_ns, last_month)
         if ended is None:
             raise UnreadMonthsError(months_to_load(replayer.grants, changed))
-        for replay_range in replay_ranges(ended, replayer.grants, changed, beyond=_MONTHS_IN_STARTING_POINT):
-            with suppress(StartingPointMismatchError):
-                return recounter().run(replay_range, measured, now_ns, sealed_ns, last_month)
+        try:
+            for one in replay_ranges(ended, replayer.grants, changed, beyond=_MONTHS_IN_STARTING_POINT):
+                with suppress(StartingPointMismatchError):
+                    return recounter().run(one, measured, now_ns, sealed_ns, last_month)
+        except FileDamagedError as error:
+            if not (skips_lost and error.is_lost):
+                raise
+            found = recounter().run(
+                range_after_loss(ended, replayer.grants), measured, now_ns, sealed_ns, last_month
+            )
+            return found._replace(lost_month=error.details[LOST_MONTH])
         raise AssertionError("the last range expects no starting point")
 
     try:

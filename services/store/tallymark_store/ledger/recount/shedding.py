@@ -19,6 +19,7 @@ from tallymark_protocol.periods.bill_periods import month_bounds, month_number
 from tallymark_protocol.periods.boundaries import DAY_NS, Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_store.distinct_values import sorted_distinct
+from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.ledger.features.versions import BEFORE_TRACKING, OWN_EVENTS
 from tallymark_store.ledger.notes import LateSettlement, SealedMonth, note_time_ns
 from tallymark_store.ledger.records import Shedding
@@ -134,6 +135,39 @@ def replay_ranges(
             skipped -= 1
         records[month] = record
     yield ReplayRange(start, records)
+
+
+def readable_range(
+    ended: EndedMonths, account: int, feature_index: int, since_ns: int = -1
+) -> tuple[ReplayRange, FileDamagedError | None]:
+    """Return a chain's month records from an instant on, and the error of a damaged file among them.
+
+    With an error, the range begins at the first starting point after that file.
+    """
+    point, records = ended.ledger.shed.of(account, feature_index).point, dict[int, EndedMonth]()
+    found = ReplayRange(point, records)
+    while point != ORIGIN and (since_ns < point.time_ns or point.terms is None):
+        try:
+            record = ended.record(account, feature_index, point.month)
+        except FileDamagedError as error:
+            return found, error
+        if record is None or record.start is None:  # retention has deleted it
+            break
+        point, records = record.start, {point.month: record, **records}
+        if point.terms is not None:
+            found = ReplayRange(point, records)
+    return found, None
+
+
+def range_after_loss(ended: EndedMonths, grants: AccountGrants) -> ReplayRange:
+    """Return the month records after a chain's last lost one. Their starting point stands as it is.
+
+    Raises FileDamagedError if a later file is damaged, and may still be repaired.
+    """
+    found, error = readable_range(ended, grants.account, grants.feature_index)
+    if error is not None and not error.is_lost:
+        raise error
+    return found._replace(start=replace(found.start, terms=grants.digest_before(found.start.time_ns)))
 
 
 class ReplayResult(NamedTuple):
