@@ -113,10 +113,7 @@ class Monitor:
         from tallymark_store.readiness import readiness_problem
 
         node = service.node
-        self.readiness.add(
-            "store",
-            lambda: readiness_problem(None if node.parts is None else node.parts.store, is_worker=is_worker),
-        )
+        self.readiness.add("store", partial(readiness_problem, node, is_worker=is_worker))
         self.readiness.add_fatal("store", lambda: "its log has failed" if service.failed.is_set() else "")
         if self.telemetry is not None:
             from tallymark_store.telemetry import StoreTelemetry

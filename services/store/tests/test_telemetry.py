@@ -44,7 +44,9 @@ def _prepared(verdicts, stored, *, appended=True):
 
 def _replica(role, leader="", why="", followers=None, *, has_caught_up=True):
     progress = {node: SimpleNamespace(match_end=end) for node, end in (followers or {}).items()}
-    return SimpleNamespace(role=role, leader=leader, why=why, followers=progress, has_caught_up=has_caught_up)
+    return SimpleNamespace(
+        role=role, leader=leader, why=why, followers=progress, has_caught_up=has_caught_up, is_member=True
+    )
 
 
 def _partition(number, *, log_end=10, high_watermark=8, applied=6, epoch=0, error=None):
@@ -312,6 +314,12 @@ def test_a_store_that_does_not_run_yet_has_no_figures():
 # ------------------------------------------------------------ readiness
 
 
+def _node(partitions, replicas):
+    coordination = SimpleNamespace(own_assignments=lambda: range(len(replicas)))
+    parts = SimpleNamespace(store=_store(partitions, replicas), coordination=coordination)
+    return SimpleNamespace(parts=parts)
+
+
 @pytest.mark.parametrize(
     ("replica", "error", "words"),
     [
@@ -335,13 +343,13 @@ def test_a_store_that_does_not_run_yet_has_no_figures():
 )
 def test_a_store_is_ready_when_all_its_replicas_lead_or_follow(replica, error, words):
     """In all other cases the problem names the partition and the reason."""
-    assert readiness_problem(_store([_partition(0, error=error)], [replica])) == words
+    assert readiness_problem(_node([_partition(0, error=error)], [replica])) == words
 
 
 def test_a_partition_that_moves_between_a_servers_processes_leaves_it_ready():
     moving = [_replica(Role.FOLLOWER), _replica(Role.FOLLOWER, leader="s1", has_caught_up=False)]
-    assert readiness_problem(_store([_partition(0), _partition(1)], moving), is_worker=True) == ""
-    damaged = _store([_partition(0)], [_replica(Role.DAMAGED, why="bad bytes")])
+    assert readiness_problem(_node([_partition(0), _partition(1)], moving), is_worker=True) == ""
+    damaged = _node([_partition(0)], [_replica(Role.DAMAGED, why="bad bytes")])
     assert readiness_problem(damaged, is_worker=True) == "partition 0 is damaged (bad bytes)"
 
 
@@ -350,8 +358,8 @@ def test_many_problems_are_a_short_sentence():
 
     A store that is starting has a problem, too.
     """
-    store = _store([_partition(number) for number in range(6)], [_replica(Role.FOLLOWER)] * 6)
-    problem = readiness_problem(store)
+    node = _node([_partition(number) for number in range(6)], [_replica(Role.FOLLOWER)] * 6)
+    problem = readiness_problem(node)
     assert problem.startswith("partition 0 has no leader")
     assert problem.endswith("and 3 more")
-    assert readiness_problem(None) == "is starting"
+    assert readiness_problem(SimpleNamespace(parts=None)) == "is starting"
