@@ -69,7 +69,9 @@ class Directory:
             wal=self.driver.wal,
             partitions=self.driver.partitions,
             replicas={
-                number: SimpleNamespace(copy_id=f"copy-{number}", role=Role.FOLLOWER, durable_end=2**62)
+                number: SimpleNamespace(
+                    copy_id=f"copy-{number}", role=Role.FOLLOWER, durable_end=2**62, is_member=True
+                )
                 for number in self.driver.partitions
             },
             stopped=asyncio.Event(),

@@ -505,12 +505,12 @@ def merge_doubles_a_range() -> list[Patch]:
     recycle=True,
 )
 def install_without_archived_files() -> list[Patch]:
-    owned = incoming_archive.adopt_manifest
+    complete = incoming_archive.mark_complete
 
-    def fewer(manifest: Any, copy_id: str, offset: int, files: Any) -> Any:
-        return owned(manifest, copy_id, offset, files[1:])
+    def fewer(disk: Any, manifest: Any) -> None:
+        complete(disk, msgspec.structs.replace(manifest, files=manifest.files[1:]))
 
-    return [(incoming_archive, "adopt_manifest", fewer)]
+    return [(incoming_archive, "mark_complete", fewer)]
 
 
 @_mutation("raw events are dropped that nobody writes down", "kill", "power", recycle=True, retains=True)

@@ -28,6 +28,7 @@ Files, written and read in threads:
     cut                writes an offset range of a file to a new file
     manifest           the list of files; replaced atomically
     manifest_check     whether the manifest on disk is the right one
+    listing            what a lost manifest listed, from the files
     stored_file        a listed file, with reads that the manifest vouches for
     incoming_archive   an archive that arrives with a snapshot
     remote_storage     remote storage for final files

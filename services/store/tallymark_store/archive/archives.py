@@ -1,7 +1,8 @@
 """Tracks the archive of each partition in a store, and whether it is usable.
 
-An archive belongs to one replica, and carries that replica's id. When a replica is reset, its archive is
-discarded, even if the reset is only detected after a restart.
+An archive belongs to one replica, and carries that replica's id. A discarded replica's archive may have
+events that no other store has. Its files therefore stay until the new replica has their events: from a
+snapshot, which takes what it lacks from them (`incoming_archive`), or in a complete log (`_is_log_complete`).
 
 A damaged archive is rebuilt from the log if the log is complete. Otherwise a damaged file stays listed, and
 costs only the queries that need it (`engine.damage`). Without the right manifest an archive is **refused**:
@@ -54,6 +55,7 @@ class Archives(Mapping[int, PartitionArchive]):
         has_remote: whether files may be in remote storage.
 
     Attributes:
+        root: the folder of all archives.
         lock: hold it to open or change an archive.
         receiving: partitions whose archive is arriving with a snapshot. They aren't archived meanwhile.
         awaited: partitions that installed a snapshot whose archive isn't active yet.
@@ -61,13 +63,13 @@ class Archives(Mapping[int, PartitionArchive]):
     """
 
     def __init__(self, shared: Shared, disk: Disk, *, has_remote: bool) -> None:
+        self.root = disk
         self.lock = asyncio.Lock()
         self.receiving: set[int] = set()
         self.awaited: set[int] = set()
         self.abandoned: set[int] = set()
         self._shared = shared
         self._store = shared.store
-        self._disk = disk
         self._has_remote = has_remote
         self._report = shared.report
         self._open: dict[int, PartitionArchive] = {}
@@ -85,7 +87,7 @@ class Archives(Mapping[int, PartitionArchive]):
 
     def folder(self, number: int) -> Disk:
         """Return the folder of a partition's archive."""
-        return self._disk.at(folder(number))
+        return self.root.at(folder(number))
 
     def stored(self, number: int, file: ArchiveFile) -> StoredFile:
         """Return a file of a partition's archive as an immutable file."""
@@ -211,7 +213,7 @@ class Archives(Mapping[int, PartitionArchive]):
         partition = self._store.partitions[number]
         found: manifest_check.Found = await shared.threads.run(
             manifest_check.examine,
-            self._disk,
+            self.root,
             number,
             copy_id,
             partition.index.log_start,
@@ -269,8 +271,10 @@ class Archives(Mapping[int, PartitionArchive]):
             found = Manifest(number, copy_id, end_offset=log_start, start_offset=log_start)
             if log_start > 0:
                 await shared.threads.run(manifests.publish, disk, found, shared.pins.files(number))
-            else:
+            elif self._is_log_complete(number):
                 await shared.threads.run(manifests.discard, disk)
+            else:
+                return None
         else:
             await shared.threads.run(manifests.remove_unlisted, disk, found, shared.pins.files(number))
         return found
@@ -302,13 +306,22 @@ class Archives(Mapping[int, PartitionArchive]):
                     raise self._manifest_damage(number)
 
     async def _rebuild(self, number: int, why: str) -> bool:
-        """Discard a damaged archive if the log has all of its events, and return whether it has."""
+        """Return whether the log begins at 0. If so, discard a damaged archive once that log is complete."""
         if self._store.partitions[number].index.log_start > 0:
             return False
         self._open.pop(number, None)
-        self._report(f"partition {number}: archiving from the beginning: {why}")
-        await self._shared.threads.run(manifests.discard, self.folder(number))
+        if self._is_log_complete(number):
+            self._report(f"partition {number}: archiving from the beginning: {why}")
+            await self._shared.threads.run(manifests.discard, self.folder(number))
         return True
+
+    def _is_log_complete(self, number: int) -> bool:
+        """Return whether a log that begins at 0 has all events of the folder's files, so that these may go.
+
+        The record that makes a new replica a member follows all that a discarded replica has archived.
+        """
+        replica = self._store.replicas.get(number)
+        return replica is not None and replica.is_member and replica.role is not Role.DAMAGED
 
     def _refuse_gap(self, number: int, manifest: Manifest, log_start: int) -> None:
         self.refuse(

@@ -2,10 +2,13 @@
 
 A replica that installs a snapshot of offset X also receives the events below X: the sender's files, except
 those that it already has. Stores archive independently, so the sender's archive may extend beyond X. The file
-that contains X is then cut, so that the archive ends where the log begins. The sender's archive may also
-begin later than this replica's, or have gaps; the replica keeps its own files for those ranges
-(`local_ranges_to_keep`). The manifest lists offsets that are in neither archive as gaps. The result carries
-this replica's id.
+that contains X is then cut, so that the archive ends where the log begins. The result carries this replica's
+id.
+
+The sender's archive may begin later, have gaps or damaged files, or not exist. Activation deletes every other
+file of the folder, so those offsets are first filled from all that the folder has (`_with_local_events`).
+Committed events are the same on every replica, so it doesn't matter which replica wrote a file, or whether a
+manifest lists it. Offsets that nothing fills become gaps.
 
 A file that is damaged at the sender isn't sent. It stays listed, so it is damaged here too, and can be put
 back. If only a part of it is needed, a `placeholder` is listed for that part. A gap there would let this
@@ -23,19 +26,20 @@ only afterwards, so startup calls `activate` (again) when it finds a log without
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 import msgspec
 
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
+from tallymark_store.archive import listing
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.cut import write_offset_range
 from tallymark_store.archive.manifest import INCOMING, ArchiveError, Manifest
 from tallymark_store.archive.parquet_files import offsets_metadata
 from tallymark_store.archive.stored_file import StoredFile
 from tallymark_store.immutable_files import FileDamagedError
-from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.queries.scan.archived_files import ArchiveFile, Dropped
 from tallymark_store.whole_files import read_file, replace_file
 
 MANIFEST_BYTES_MAX = 64 * 1024 * 1024  # limits a received manifest to a few hundred thousand files
@@ -158,28 +162,13 @@ def local_ranges_to_keep(own: Manifest, offered: Manifest, offset: int) -> list[
     return parts
 
 
-def _with_gaps_for_damage(offered: Manifest, own: Manifest | None, offset: int) -> Manifest:
-    """Turn the sender's damaged files into gaps where they can't stay listed, for `_with_placeholders`.
-
-    That is the case if a file would have to be cut, or if this replica has other files with its offsets.
-    """
-    for file in (file for file in offered.files if file.is_damaged):
-        start, end = file.start_offset, file.end_offset
-        if end > offset or any(
-            one.start_offset < end
-            and one.end_offset > start
-            and (one.is_remote or not one.has_bytes_of(file))
-            for one in (() if own is None else own.files)
-        ):
-            offered = manifests.with_gap(offered, start, end)
-    return offered
-
-
-def _with_placeholders(made: Manifest, offered: Manifest) -> Manifest:
-    """List a placeholder for each range of the sender's damaged files that the archive doesn't cover."""
+def _with_damaged_files(made: Manifest, offered: Manifest) -> Manifest:
+    """List the sender's damaged files that the archive doesn't cover, or placeholders for parts of them."""
     holes = missing_offsets(made, made.end_offset)
     added = [
-        placeholder(start, end, (file.min_time_ns, file.max_time_ns), made.end_offset)
+        msgspec.structs.replace(file, is_remote=False)
+        if (start, end) == (file.start_offset, file.end_offset)
+        else placeholder(start, end, (file.min_time_ns, file.max_time_ns), made.end_offset)
         for file in offered.files
         if file.is_damaged
         for low, high in holes
@@ -195,8 +184,8 @@ def _with_placeholders(made: Manifest, offered: Manifest) -> Manifest:
     )
 
 
-def read_local_manifest(disk: Disk, partition: int, copy_id: str) -> Manifest | None:
-    """Return the manifest of a replica's archive, or None if it is missing or damaged.
+def read_local_manifest(disk: Disk, partition: int) -> Manifest | None:
+    """Return the partition's manifest, which may be stale or a discarded replica's; None without one.
 
     Raises DiskError.
     """
@@ -204,7 +193,31 @@ def read_local_manifest(disk: Disk, partition: int, copy_id: str) -> Manifest | 
         found = manifests.decode(read_file(disk, manifests.NAME))
     except FileMissingError, ArchiveError:
         return None
-    return found if (found.partition, found.copy_id) == (partition, copy_id) else None
+    except DiskError as error:
+        if not error.is_bad_sector:
+            raise
+        return None
+    return found if found.partition == partition else None
+
+
+def names_within(names: Iterable[str], ranges: Sequence[tuple[int, int]]) -> list[str]:
+    """Return the names of the archive files or remote objects that have some of these offsets."""
+    return [
+        name
+        for name in names
+        if (parts := manifests.parse_file_name(name))
+        and any(parts[0] < high and parts[1] > low for low, high in ranges)
+    ]
+
+
+def remove_offered_files(disk: Disk, holes: Sequence[tuple[int, int]], offset: int) -> None:
+    """Remove the files below `offset` that have no offset in the offered archive's holes.
+
+    Raises DiskError.
+    """
+    names = names_within(disk.list(), [(0, offset)])
+    for name in sorted(set(names) - set(names_within(names, holes))):
+        disk.remove(name)
 
 
 def combine_coverage(
@@ -223,6 +236,11 @@ def combine_coverage(
     if own is not None:
         kept = manifests.subtract_ranges(own.covered_ranges(offset), covered)
         kept = manifests.subtract_ranges(kept, sorted((part.first, part.last) for part in lost))
+        # The sender's count may include offsets of its damaged or lost files, which `own` counts too.
+        dropped = [
+            msgspec.structs.replace(item, is_at_most=True) if manifests.dropped_within([item], kept) else item
+            for item in dropped
+        ]
         dropped += manifests.dropped_within(own.dropped, kept)
         covered = sorted([*covered, *kept])
     start = covered[0][0] if covered else offset
@@ -237,13 +255,20 @@ def combine_coverage(
     )
 
 
-def adopt_manifest(manifest: Manifest, copy_id: str, offset: int, files: tuple[ArchiveFile, ...]) -> Manifest:
-    """Return the manifest with this replica's id and files, ending where the replica's log begins."""
-    return msgspec.structs.replace(manifest, copy_id=copy_id, end_offset=offset, files=files)
+class LocalEvents(NamedTuple):
+    """What is known about the files that a folder has before a snapshot."""
+
+    manifest: Manifest | None  # it may be stale, or a discarded replica's
+    possibly_dropped: tuple[Dropped, ...] = ()  # what retention may have removed from an unlisted file
 
 
 def assemble(
-    disk: Disk, offered: Manifest, copy_id: str, offset: int, check: Callable[[], None] = lambda: None
+    disk: Disk,
+    offered: Manifest,
+    copy_id: str,
+    offset: int,
+    local: LocalEvents,
+    check: Callable[[], None] = lambda: None,
 ) -> Manifest:
     """Build an archive that ends at `offset` from received and own files, and mark it complete.
 
@@ -251,28 +276,47 @@ def assemble(
         ArchiveError: an offered file is damaged.
         DiskError: a disk operation failed.
     """
-    own = read_local_manifest(disk, offered.partition, copy_id)
-    usable = _with_gaps_for_damage(offered, own, offset)
+    number, intact = offered.partition, without_damaged_files(offered)
     files = []
-    for file in usable.files:
-        if file.start_offset >= offset:
-            break
+    for file in (file for file in intact.files if file.start_offset < offset):
         file = msgspec.structs.replace(file, is_remote=False)  # the sender's remote copy isn't this replica's
-        files += (
-            [file] if file.is_damaged else _trim_received_file(disk, offered.partition, file, offset, check)
-        )
-    lost: list[FileRange] = []
-    for part in () if own is None else local_ranges_to_keep(own, usable, offset):
+        files += _trim_received_file(disk, number, file, offset, check)
+    made = combine_coverage(intact, None, (), offset)
+    made = msgspec.structs.replace(made, copy_id=copy_id, files=tuple(files))
+    made = _with_damaged_files(_with_local_events(disk, made, local, check), offered)
+    mark_complete(disk, made)
+    return made
+
+
+def _with_local_events(disk: Disk, made: Manifest, local: LocalEvents, check: Callable[[], None]) -> Manifest:
+    """Fill an archive's holes from the files that the folder's manifest lists, and then from any file."""
+    number, offset = made.partition, made.end_offset
+    if local.manifest is not None:
+        made = _filled_from(disk, made, local.manifest, check)
+    for name in sorted(disk.list()):
         check()
+        is_needed = names_within([name], missing_offsets(made, offset))
+        if is_needed and (file := listing.intact_file(disk, number, name)):
+            start, end = file.start_offset, file.end_offset
+            alone = Manifest(number, "", end, (file,), start_offset=start, dropped=local.possibly_dropped)
+            made = _filled_from(disk, made, alone, check)
+    return made
+
+
+def _filled_from(disk: Disk, made: Manifest, own: Manifest, check: Callable[[], None]) -> Manifest:
+    """Fill an archive's holes from the readable files of another manifest of the same folder."""
+    files, lost = list(made.files), []
+    for part in local_ranges_to_keep(own, made, made.end_offset):
+        check()
+        if part.is_whole and part.file.is_remote and own.copy_id == made.copy_id:
+            files.append(part.file)  # another replica's object would be deleted with its remote folder
+            continue
         try:
-            files += _extract_local_range(disk, offered.partition, part, check)
+            files += _extract_local_range(disk, made.partition, part, check)
         except ArchiveError:
             lost.append(part)
     files.sort(key=lambda file: file.start_offset)
-    made = adopt_manifest(combine_coverage(usable, own, lost, offset), copy_id, offset, tuple(files))
-    made = _with_placeholders(made, offered)
-    mark_complete(disk, made)
-    return made
+    return msgspec.structs.replace(combine_coverage(made, own, lost, made.end_offset), files=tuple(files))
 
 
 def _trim_received_file(
@@ -301,16 +345,14 @@ def _trim_received_file(
 def _extract_local_range(
     disk: Disk, partition: int, part: FileRange, check: Callable[[], None]
 ) -> list[ArchiveFile]:
-    """Return a file with a range of this replica's archive, or [] if the range has no event.
+    """Return a local file with a range of a file on this disk, or [] if the range has no event.
 
     Raises ArchiveError.
     """
     file, first, last = part
-    if part.is_whole and file.is_remote:
-        return [file]
     if not matches_checksum(disk, file.local_name, file):
         raise ArchiveError(f"the archive's file {file.name} is damaged")
-    if part.is_whole:
+    if part.is_whole and not file.is_remote:
         return [file]
     name = staged_name(manifests.file_name(first, last))
     metadata = offsets_metadata(partition, first, last)

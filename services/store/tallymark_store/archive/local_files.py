@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
 from tallymark_framing.shields import shield
 from tallymark_protocol.errors import UnavailableError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive.archives import Archives
+from tallymark_store.archive.incoming_archive import matches_checksum, names_within
+from tallymark_store.archive.manifest import Manifest
+from tallymark_store.archive.manifest_check import replicas_with_uploads
 from tallymark_store.archive.remote_cache import Cached, Key, RemoteCache
 from tallymark_store.archive.remote_storage import RemoteStorage, RemoteStorageError, remote_folder
 from tallymark_store.archive.threads import Threads
@@ -52,6 +55,11 @@ class LocalFiles:
         self._evictions: dict[Key, asyncio.Event] = {}
         self._dropped: list[Key] = []  # renamed files that are waiting to be removed
 
+    @property
+    def has_remote(self) -> bool:
+        """Whether there is remote storage."""
+        return self._remote is not None
+
     @contextlib.asynccontextmanager
     async def local_copy(self, number: int, file: ArchiveFile) -> AsyncIterator[str]:
         """Keep an archive file on the local disk during a `with` block, and yield its local name.
@@ -64,15 +72,60 @@ class LocalFiles:
         if not listed.is_remote or self._remote is None:
             yield listed.local_name
             return
-        key = Key(number, listed.local_name)
+        objects = remote_folder(number, self._archives.copy_id(number))
+        async with self._fetched(number, Cached(objects, listed)):
+            yield listed.local_name
+
+    @contextlib.asynccontextmanager
+    async def all_uploads(
+        self, number: int, ranges: Sequence[tuple[int, int]], own: Manifest | None
+    ) -> AsyncIterator[None]:
+        """Keep each object with some of these offsets on the local disk during a `with` block.
+
+        The objects of this store's discarded replicas count too. `own` is the folder's manifest, if any.
+
+        Raises:
+            UnavailableError: an object can't be fetched at present.
+            ArchiveError, DiskError: the local disk can't be read.
+        """
+        uploads = await self._uploads(number, ranges)
+        left = () if own is None or own.copy_id == self._archives.copy_id(number) else own.files
+        if not uploads and names_within((file.name for file in left if file.is_remote), ranges):
+            raise UnavailableError(
+                "the discarded replica's remote files have raw events that the leader lacks, and can't be "
+                "found: is archive_url the same location, and is it mounted?"
+            )
+        disk = self._archives.folder(number)
+        async with contextlib.AsyncExitStack() as stack:
+            for cached in uploads:
+                await stack.enter_async_context(self._fetched(number, cached))
+                if not await self._threads.run(matches_checksum, disk, cached.file.local_name, cached.file):
+                    self.discard_damaged_copy(number, cached.file)
+                    raise UnavailableError(f"the cached copy of {cached.file.name} was damaged")
+            yield
+
+    async def _uploads(self, number: int, ranges: Sequence[tuple[int, int]]) -> list[Cached]:
+        remote, run, found = self._remote, self._threads.run, []
+        if remote is None:
+            return []
+        replicas = await run(replicas_with_uploads, self._archives.root)
+        try:
+            for objects in sorted(remote_folder(*replica) for replica in replicas if replica[0] == number):
+                for name in names_within(await run(remote.names, objects), ranges):
+                    found += [Cached(objects, await run(remote.entry, objects, name))]
+        except RemoteStorageError as error:
+            raise UnavailableError(f"the archive's remote storage can't be read now: {error}") from error
+        return found
+
+    @contextlib.asynccontextmanager
+    async def _fetched(self, number: int, cached: Cached) -> AsyncIterator[None]:
+        key = Key(number, cached.file.local_name)
         self.cache.pin(key)
         try:
             # Fetch even if the cache lists the file: the caller may have just found it missing.
-            await self._wait_for_fetch(
-                key, Cached(remote_folder(number, self._archives.copy_id(number)), listed)
-            )
+            await self._wait_for_fetch(key, cached)
             self.cache.mark_used(key)
-            yield listed.local_name
+            yield
         finally:
             self.cache.unpin(key)
 

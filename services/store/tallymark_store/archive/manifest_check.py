@@ -56,10 +56,11 @@ def examine(
         return Found(None, f"the archive's manifest belongs to partition {manifest.partition}")
     names = set(disk.list())
     if manifest is None or manifest.copy_id != copy_id:
-        # A discarded replica's archive ends before the log begins, unless the log has all events.
+        # A discarded replica's files are replaced only by a snapshot's archive, or by a log that begins at 0.
         earlier = manifest or Manifest(number, "")
         is_needed = log_start > 0 and (
             evidence
+            or earlier.files
             or earlier.end_offset >= log_start
             or _only_copy(earlier, {name for name in names if not name.startswith(CACHED)}, pinned, log_start)
             or has_uploaded(root, number, copy_id)

@@ -20,8 +20,9 @@ import google_crc32c
 from tallymark_protocol.errors import InvalidRequestError
 from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_runtime.object_stores.targets import READ_BYTES, Target
+from tallymark_store.archive.manifest import file_name, parse_file_name
 from tallymark_store.archive.stored_file import StoredFile
-from tallymark_store.queries.scan.archived_files import ArchiveFile
+from tallymark_store.queries.scan.archived_files import SUFFIX, ArchiveFile
 
 PART: Final = ".part"  # the suffix of a file that is being fetched
 FREE_BYTES_MIN: Final = 256 * 1024 * 1024  # disk space that fetches leave free for the log
@@ -71,6 +72,18 @@ class RemoteStorage:
         """Return the names of a replica's objects."""
         with _translating_errors(f"can't list {folder}"):
             return self._open_target_once().names(folder)
+
+    def entry(self, folder: str, name: str) -> ArchiveFile:
+        """Return as much of an unlisted object's entry as `fetch` needs."""
+        with _translating_errors(f"can't check for {name}"):
+            size = self._open_target_once().size(f"{folder}/{name}")
+            parts, crc = parse_file_name(name), int(name.removesuffix(SUFFIX).rpartition("-")[2], 16)
+        if size is None or parts is None:
+            raise RemoteStorageError(f"{name} is not an archive file in remote storage")
+        start, end, rewritten = parts
+        return ArchiveFile(
+            file_name(*parts), start, end, 0, size, crc, 0, 0, is_remote=True, rewritten=rewritten
+        )
 
     def delete(self, folder: str, name: str) -> None:
         """Remove an object, if it is there."""

@@ -10,12 +10,19 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator
 
+from msgspec.structs import replace
+
 from tallymark_protocol.errors import UnavailableError
-from tallymark_store.archive import incoming_archive
+from tallymark_store.archive import incoming_archive, listing
 from tallymark_store.archive.archives import Archives
 from tallymark_store.archive.local_files import LocalFiles
-from tallymark_store.archive.manifest import ArchiveError, Manifest
+from tallymark_store.archive.manifest import ArchiveError, Manifest, file_name
+from tallymark_store.archive.metric_names import MetricNames
 from tallymark_store.archive.partition_archive import Shared
+from tallymark_store.archive.slices import plan_slice, write_slice
+from tallymark_store.partition.partition import Partition
+from tallymark_store.queries.scan.record_source import WalSource
+from tallymark_store.wal import DamagedError
 
 
 class SnapshotArchives:
@@ -25,6 +32,7 @@ class SnapshotArchives:
         self._archives = archives
         self._files = files
         self._store = shared.store
+        self._clock = shared.clock
         self._threads = shared.threads
         self._pins = shared.pins
         self._counters = shared.counters
@@ -92,30 +100,55 @@ class SnapshotArchives:
         Raises:
             DiskError: a disk operation failed.
         """
-        holes = incoming_archive.missing_offsets(incoming_archive.without_damaged_files(manifest), offset)
-        await self._archive_log(number, max([high for _, high in holes], default=0))
+        await self.archive_log(number, max([high for _, high in _holes(manifest, offset)], default=0))
         return list(
             await self._threads.run(
                 incoming_archive.plan_downloads, self._archives.folder(number), manifest, offset
             )
         )
 
-    async def assemble(self, number: int, manifest: Manifest, offset: int) -> None:
-        """Build this replica's archive from the received files. `install` activates it.
+    async def make_room(self, number: int, manifest: Manifest, offset: int) -> None:
+        """If two archives don't fit, remove a discarded replica's files whose events the sender has intact.
+
+        Raises DiskError.
+        """
+        async with self._archives.lock:
+            replica = self._store.replicas.get(number)
+            is_new = replica is not None and not replica.is_member and not self._log_start(number)
+            if is_new and self._archives.current_archive(number) is None:
+                disk, holes = self._archives.folder(number), _holes(manifest, offset)
+                await self._threads.run(incoming_archive.remove_offered_files, disk, holes, offset)
+
+    def _log_start(self, number: int) -> int:
+        return self._store.partitions[number].index.log_start
+
+    async def assemble(self, manifest: Manifest, state: Partition, offset: int) -> None:
+        """Build this replica's archive from the received files and its own. `install` activates it.
+
+        `state` is the snapshot's, which has the metrics' retention.
 
         Raises:
             ArchiveError: a file doesn't match the manifest.
             DiskError: a disk operation failed.
+            UnavailableError: a file can't be fetched from remote storage at present.
         """
+        number, holes = manifest.partition, _holes(manifest, offset)
         copy_id, disk = self._archives.copy_id(number), self._archives.folder(number)
-        own = await self._threads.run(incoming_archive.read_local_manifest, disk, number, copy_id)
+        own = await self._own_manifest(number)
+        dropped = listing.possibly_dropped(state, [manifest], offset, self._clock.now_ns())
         async with contextlib.AsyncExitStack() as stack:
-            intact = incoming_archive.without_damaged_files(manifest)
-            for part in () if own is None else incoming_archive.local_ranges_to_keep(own, intact, offset):
-                if part.file.is_remote and not part.is_whole:
-                    await stack.enter_async_context(self._files.local_copy(number, part.file))
+            if own is not None and self._archives.current_archive(number) is not None:
+                intact = incoming_archive.without_damaged_files(manifest)
+                for part in incoming_archive.local_ranges_to_keep(own, intact, offset):
+                    if part.file.is_remote and not part.is_whole:
+                        await stack.enter_async_context(self._files.local_copy(number, part.file))
+            elif holes:
+                await stack.enter_async_context(self._files.all_uploads(number, holes, own))
+                if own is not None and self._archives.is_refused(number) and self._files.has_remote:
+                    own = replace(own, copy_id="")  # it may be stale, so only the fetched objects count
+            local = incoming_archive.LocalEvents(own, dropped)
             made = await self._threads.run(
-                incoming_archive.assemble, disk, manifest, copy_id, offset, self._threads.check
+                incoming_archive.assemble, disk, manifest, copy_id, offset, local, self._threads.check
             )
         if made.gaps:
             ranges = ", ".join(f"{start} up to {end}" for start, end in made.gaps)
@@ -125,25 +158,53 @@ class SnapshotArchives:
                 f"archive has offsets {ranges}"
             )
 
-    async def prepare_without_archive(self, number: int, offset: int) -> None:
-        """Prepare for a snapshot without an archive: archive the local log, and remove incoming files.
+    async def archive_log(self, number: int, end: int) -> None:
+        """Write the log's readable events below offset `end` to files, before the log is replaced or emptied.
 
-        Raises:
-            DiskError: a disk operation failed.
+        Without an archive to add them to, the files stay unlisted. `assemble` finds them there.
+
+        Raises DiskError.
         """
-        await self._archive_log(number, offset)
-        await self._threads.run(incoming_archive.remove_incoming, self._archives.folder(number))
-
-    async def _archive_log(self, number: int, end: int) -> None:
-        """Archive the committed records below offset `end`, before a snapshot replaces the log."""
-        if not end:
+        archives, partition = self._archives, self._store.partitions[number]
+        if min(end, partition.applied) <= self._log_start(number):
             return
-        async with self._archives.lock:
-            archive = await self._archives.open(number)
-            target = min(self._archives.archivable_end(number) or 0, end)
-            while archive is not None and archive.manifest.end_offset < target:
+        async with archives.lock:
+            archive = await archives.open(number) or archives.current_archive(number)
+            own = await self._own_manifest(number)
+            if not self._has_log_of(partition):
+                return
+            target = min(end, partition.applied, self._store.replicas[number].durable_end)
+            while archive is not None and archive.is_certain and archive.manifest.end_offset < target:
                 if not await archive.add_slice(target):
                     break
+            own = own if archive is None else archive.manifest
+            await self._write_unlisted(partition, 0 if own is None else own.end_offset, target)
+
+    async def _own_manifest(self, number: int) -> Manifest | None:
+        """Return the open archive's manifest, or else the folder's, which may be a discarded replica's."""
+        if (archive := self._archives.current_archive(number)) is not None:
+            return archive.manifest
+        disk = self._archives.folder(number)
+        found: Manifest | None = await self._threads.run(incoming_archive.read_local_manifest, disk, number)
+        return found
+
+    def _has_log_of(self, partition: Partition) -> bool:
+        number = partition.partition
+        return self._store.partitions.get(number) is partition and number in self._store.replicas
+
+    async def _write_unlisted(self, partition: Partition, start: int, target: int) -> None:
+        number, threads = partition.partition, self._threads
+        disk, source = self._archives.folder(number), WalSource(self._store.wal, number)
+        while self._has_log_of(partition) and (start := max(start, self._log_start(number))) < target:
+            if (planned := plan_slice(source, start, target)) is None:
+                return
+            start, names = planned.end_offset, MetricNames(partition.fold.schemas)
+            name = file_name(planned.start_offset, planned.end_offset)
+            if await threads.run(listing.intact_file, disk, number, name) is None:
+                with contextlib.suppress(DamagedError):  # the next slice may be readable
+                    await threads.run(write_slice, disk, number, names, planned, threads.check)
+                    await threads.run(disk.sync_dir)
+            self._store.wal.segments.release_before(planned.cursor.segment)
 
     def log_replaced(self, number: int) -> None:
         """Record that a snapshot has replaced a partition's log. The received archive awaits `install`."""
@@ -155,7 +216,7 @@ class SnapshotArchives:
         self._archives.awaited.add(number)
 
     def on_replica_discarded(self, number: int) -> None:
-        """Record that a replica was discarded, so that its archive and incoming files get removed."""
+        """Record that a replica was discarded, so that its archive goes unless a new replica follows."""
         self._archives.awaited.discard(number)
         self._archives.abandoned.add(number)
 
@@ -181,3 +242,8 @@ class SnapshotArchives:
                 )
             archives.awaited.discard(number)
             await archives.open(number)
+
+
+def _holes(offered: Manifest, offset: int) -> list[tuple[int, int]]:
+    """Return the ranges of offsets below `offset` for which the sender has no intact file."""
+    return incoming_archive.missing_offsets(incoming_archive.without_damaged_files(offered), offset)

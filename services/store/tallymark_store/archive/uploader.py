@@ -280,8 +280,9 @@ class Uploader:
         """Remove the remote objects and cached files of this store's discarded replicas."""
         known = await self._known_replicas()
         for number, copy_id in sorted(known):
-            if self._archives.copy_id(number) == copy_id:
-                continue
+            present = self._archives.copy_id(number)
+            if present == copy_id or (present and self._archives.stable_archive(number) is None):
+                continue  # a new replica may need the objects, until it has an archive
             disk = self._archives.folder(number)
             if not await self._threads.run(_is_discarded, disk, copy_id):
                 continue

@@ -7,7 +7,6 @@
     backup_replay      replaces a whole checkpoint with a backup's
     month_repair       copies month records from a backup's other files
     archive_repair     repairs the archive's files
-    archive_listing    builds the archive's manifest again
     archived_events    writes archive files from the log and from a backup's files
 
 Counting again from raw events:

@@ -1,7 +1,7 @@
 """Repairs the archive of a stopped store's partition.
 
 A damaged file is replaced by the same bytes from a backup, or else by new files with its events
-(`archived_events`). A damaged manifest is built again from the folder's intact files (`archive_listing`).
+(`archived_events`). A damaged manifest is built again from the folder's intact files (`archive.listing`).
 Nothing is given up without the operator's consent, and what is given up becomes a gap, which queries refuse.
 A later repair fills a gap if a backup has its events.
 
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from tallymark_protocol.limits import TIME_FUTURE_NS_MAX
 from tallymark_runtime.disk import Disk
-from tallymark_store.archive import incoming_archive, manifest_check
+from tallymark_store.archive import incoming_archive, listing, manifest_check
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.manifest import Manifest
 from tallymark_store.archive.stored_file import StoredFile
@@ -26,7 +26,6 @@ from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.partition import Partition
 from tallymark_store.queries.scan.archived_files import ArchiveFile, GapTimes
 from tallymark_store.queries.scan.archived_rows import format_utc
-from tallymark_store.repair import archive_listing
 from tallymark_store.repair.archived_events import EventSources, Range, Recovered
 from tallymark_store.repair.context import RepairContext
 from tallymark_store.wal import DamagedError
@@ -151,7 +150,7 @@ def _repair_manifest(
     context.check_log()
     disk, number = context.folder("archive"), context.number
     log_start = context.wal.partitions[number].log_start
-    files = archive_listing.intact_files(disk, old, log_start, context.wal.log_end(number))
+    files = listing.intact_files(disk, old, log_start, context.wal.log_end(number))
     end = max([log_start, *(file.end_offset for file in files)])
     state = _folded(context, state, end)
     if state is None:
@@ -159,11 +158,12 @@ def _repair_manifest(
         return
     known = [old, *(manifest for _, manifest in sources.backups)]
     holes = manifests.subtract_ranges([(0, end)], [(file.start_offset, file.end_offset) for file in files])
-    holes = manifests.subtract_ranges(holes, archive_listing.ranges_without_events(old))
+    holes = manifests.subtract_ranges(holes, listing.ranges_without_events(old))
     rewritten = 1 + max(
         ((manifests.parse_file_name(name) or (0, 0, 0))[2] for name in disk.list()), default=0
     )
-    found = sources.recover(state, holes, archive_listing.possibly_dropped(state, known, end), rewritten)
+    dropped = listing.possibly_dropped(state, known, end, state.index.append_ns_before(state.index.log_end))
+    found = sources.recover(state, holes, dropped, rewritten)
     lost = found.missing
     for manifest in known:  # offsets that the archive never had are no loss
         lost = manifests.subtract_ranges(lost, [(0, manifest.start_offset), *manifest.gaps])

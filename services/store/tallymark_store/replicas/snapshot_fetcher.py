@@ -14,7 +14,7 @@ from typing import Final
 
 import google_crc32c
 
-from tallymark_runtime.disk import Disk, File
+from tallymark_runtime.disk import Disk, DiskFullError, File
 from tallymark_runtime.system.tasks import wait_event
 from tallymark_store.archive import incoming_archive
 from tallymark_store.archive import manifest as archives
@@ -53,34 +53,37 @@ class Fetcher:
         sizes = enumerate(size for _, size, _ in transfer.offer.files)
         await self.fetch(transfer, disk, {index: (incoming_name(index), size) for index, size in sizes})
 
-    async def fetch_archive(self, transfer: Transfer) -> None:
-        """Fetch the snapshot's archive files, and record durably that they are complete.
+    async def fetch_archive(self, transfer: Transfer) -> archives.Manifest | None:
+        """Fetch the snapshot's archive files, and return their manifest; None if this store doesn't archive.
 
         Raises:
-            ArchiveError: the files are damaged or inconsistent.
-            DiskError, GivenUpError: as `fetch`.
+            ArchiveError: the manifest is damaged or inconsistent.
+            DiskError, TransferAbandonedError: as `fetch`.
         """
         archiver, offer, number = self._archiving.archiver, transfer.offer, transfer.number
         if archiver is None:
-            return
-        if offer.archive is None:
-            await archiver.snapshots.prepare_without_archive(number, offer.offset)
-            return
+            return None
         disk = archiver.archives.folder(number)
-        size, crc = offer.archive
         first = len(offer.files)  # the index of the archive's manifest; the archive's files follow
-        await self.fetch(transfer, disk, {first: (_ARCHIVE_MANIFEST, size)})
-        manifest = await self._offload(_read_offered_manifest, disk, size, crc, number, offer.offset)
+        if offer.archive is None:
+            manifest = archives.Manifest(number, "", end_offset=offer.offset, start_offset=offer.offset)
+        else:
+            size, crc = offer.archive
+            await self.fetch(transfer, disk, {first: (_ARCHIVE_MANIFEST, size)})
+            manifest = await self._offload(_read_offered_manifest, disk, size, crc, number, offer.offset)
         missing = await archiver.snapshots.files_to_fetch(number, manifest, offer.offset)
         transfer.check()
         files = {first + 1 + index: manifest.files[index] for index in missing}
         wanted = {
             index: (incoming_archive.staged_name(file.name), file.bytes) for index, file in files.items()
         }
-        await self.fetch(transfer, disk, wanted)
+        try:
+            await self.fetch(transfer, disk, wanted)
+        except DiskFullError:
+            await archiver.snapshots.make_room(number, manifest, offer.offset)  # for the next attempt
+            raise
         transfer.check()
-        await archiver.snapshots.assemble(number, manifest, offer.offset)
-        transfer.check()
+        return manifest
 
     async def fetch(self, transfer: Transfer, disk: Disk, wanted: Mapping[int, tuple[str, int]]) -> None:
         """Fetch some files of a snapshot, and sync them.

@@ -23,6 +23,7 @@ from typing import Final
 from tallymark_protocol.errors import BackpressureError
 from tallymark_runtime.disk import Disk, DiskError
 from tallymark_store.archive import incoming_archive
+from tallymark_store.archive.manifest import Manifest
 from tallymark_store.checkpoints import checkpoint, incoming_checkpoint
 from tallymark_store.checkpoints.listed_files import verified
 from tallymark_store.checkpoints.loader import restore
@@ -81,10 +82,11 @@ class Installer:
 
     # ------------------------------------------------------------ installing
 
-    async def install(self, transfer: Transfer) -> None:
-        """Install a fetched snapshot. Retry for a while if the log is full.
+    async def install(self, transfer: Transfer, archive: Manifest | None) -> None:
+        """Install a fetched snapshot with the offered archive. Retry for a while if the log is full.
 
         Raises:
+            ArchiveError, UnavailableError: as `SnapshotArchives.assemble`.
             CheckpointError, RemoteProtocolError: the files aren't this partition's checkpoint at the offset.
             DiskError: a read or a write has failed.
             TransferAbandonedError: the replica doesn't need the snapshot any more, or the log stayed full.
@@ -92,6 +94,9 @@ class Installer:
         disk = self._manifests.folder(transfer.number)
         partition: Partition = await self._offload(self._load_snapshot, transfer, disk)
         transfer.check()
+        if archive is not None and self._archiving.archiver is not None:
+            await self._archiving.archiver.snapshots.assemble(archive, partition, transfer.offer.offset)
+            transfer.check()
         await self._offload(incoming_checkpoint.complete, disk, transfer.manifest, transfer.offer)
         for _ in range(_FULL_LOG_ATTEMPTS):
             if await self._try_install(transfer, disk, partition):

@@ -12,6 +12,7 @@ import contextlib
 import logging
 from collections import defaultdict
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from tallymark_protocol.errors import TallymarkError
 from tallymark_runtime.disk import DiskError, DiskFullError
@@ -19,6 +20,7 @@ from tallymark_store.archive.manifest import ArchiveError
 from tallymark_store.checkpoints import incoming_checkpoint
 from tallymark_store.checkpoints.checkpoint import CheckpointError
 from tallymark_store.checkpoints.store_files import StoreFiles
+from tallymark_store.partition.partition import Partition
 from tallymark_store.replicas.pin_sets import PinSets
 from tallymark_store.replicas.snapshot_fetcher import Fetcher
 from tallymark_store.replicas.snapshot_installer import Installer
@@ -27,6 +29,9 @@ from tallymark_store.replicas.transfers import Transfer, TransferAbandonedError
 from tallymark_store.replication.background import Background
 from tallymark_store.replication.messages import Ask, Offer, Piece
 from tallymark_store.replication.ports import ReplicaConfig
+
+if TYPE_CHECKING:
+    from tallymark_store.archive.archiver import Archiver
 
 _log = logging.getLogger(__name__)
 
@@ -78,6 +83,8 @@ class Snapshots:
         # By partition: the number of consecutive failed snapshots, and the time until which offers are
         # ignored.
         self._failed: dict[int, tuple[int, int]] = {}
+        # By partition with a damaged replica: whether its log is archived. Absent: that hasn't begun.
+        self._is_log_archived: dict[int, bool] = {}
         self._is_running = False
 
     def is_receiving(self) -> bool:
@@ -143,8 +150,33 @@ class Snapshots:
         transfer = self._transfers[number] = Transfer(leader, offer, manifest, self._config, now_ns)
         self._background.spawn(self._run_transfer(transfer))
 
+    def prepare_rebuild(self, number: int) -> bool:
+        """Return whether a damaged replica may be discarded. If not, archive its log first. Never waits.
+
+        The next snapshot may lack events that only this log has.
+        """
+        archiver, partition = self._archiving.archiver, self._store.partitions[number]
+        if archiver is None or partition.applied <= partition.index.log_start:
+            return True
+        if number not in self._is_log_archived and self._is_running:
+            self._is_log_archived[number] = False
+            self._background.spawn(self._archive_log(archiver, partition))
+        return self._is_log_archived.get(number, False)
+
+    async def _archive_log(self, archiver: Archiver, partition: Partition) -> None:
+        number = partition.partition
+        try:
+            await archiver.snapshots.archive_log(number, partition.applied)
+        except (DiskError, TallymarkError) as error:
+            _log.warning("partition %d: the damaged replica's log could not be archived: %s", number, error)
+        finally:
+            # Even after a failure: the partition needs the replica, and only the rebuild frees a full disk.
+            if number in self._is_log_archived:
+                self._is_log_archived[number] = True
+
     def forget(self, number: int) -> None:
         """Stop receiving and sending the snapshots of a discarded replica."""
+        self._is_log_archived.pop(number, None)
         transfer = self._transfers.get(number)
         if transfer is not None:
             self._drop(transfer)
@@ -198,9 +230,9 @@ class Snapshots:
             await stack.enter_async_context(self._fetcher.keeping_alive(transfer))
             if self._archiving.archiver is not None:  # this replica's archiving pauses meanwhile
                 await stack.enter_async_context(self._archiving.archiver.snapshots.receiving(number))
-            await self._fetcher.fetch_archive(transfer)
+            archive = await self._fetcher.fetch_archive(transfer)
             transfer.is_here = True
-            await self.installer.install(transfer)
+            await self.installer.install(transfer, archive)
 
     async def _free_disk_space(self, transfer: Transfer) -> None:
         """Delete the fetched files, because the log needs the disk space.

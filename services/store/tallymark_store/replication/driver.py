@@ -47,7 +47,7 @@ from tallymark_store.replication.effects import (
 )
 from tallymark_store.replication.fitness import Fitness
 from tallymark_store.replication.key_requests import KeyRequests
-from tallymark_store.replication.messages import AnyMessage, Ask, Offer, Piece
+from tallymark_store.replication.messages import AnyMessage, Ask, Offer, Piece, Rebuild
 from tallymark_store.replication.ports import DurableState, Membership, ReplicaConfig, Verdict
 from tallymark_store.replication.promises import ReplicasFile
 from tallymark_store.replication.replica import Replica
@@ -132,6 +132,10 @@ class SnapshotPort(Protocol):
 
     def take(self, sender: str, message: Ask | Piece) -> None:
         """Handle a request for a piece of a snapshot, or a received piece."""
+        ...
+
+    def prepare_rebuild(self, number: int) -> bool:
+        """Return whether a damaged replica may be discarded. If not, begin to save its raw events."""
         ...
 
     def forget(self, number: int) -> None:
@@ -531,9 +535,15 @@ class Replicating:
                 if replica is not None:
                     self._snapshots().take(bundle.sender, message)
             elif replica is not None and message.partition not in self._silent:
+                if isinstance(message, Rebuild) and self._is_too_early(replica):
+                    continue  # the leader repeats the message
                 self.call(message.partition, replica.step, bundle.sender, message, records)
                 if replica.leader == bundle.sender:
                     self.heard_ns[message.partition] = self._clock.monotonic_ns()
+
+    def _is_too_early(self, replica: Replica) -> bool:
+        """Return whether a damaged replica must save its raw events before it is rebuilt."""
+        return replica.role is Role.DAMAGED and not self._snapshots().prepare_rebuild(replica.partition)
 
     def _update_outdated_nodes(self, number: int) -> None:
         """Tell a replica which stores can't read its log, because it has records of newer rules."""

@@ -63,7 +63,9 @@ class World:
             wal=self.driver.wal,
             partitions=self.driver.partitions,
             replicas={
-                number: SimpleNamespace(copy_id=copy_id, role=Role.FOLLOWER, durable_end=2**62)
+                number: SimpleNamespace(
+                    copy_id=copy_id, role=Role.FOLLOWER, durable_end=2**62, is_member=True
+                )
                 for number, copy_id in self.copies.items()
             },
             stopped=asyncio.Event(),

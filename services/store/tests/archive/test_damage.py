@@ -171,7 +171,7 @@ def test_a_senders_damaged_file_that_contains_the_snapshots_offset_leaves_a_plac
     """The receiver can't cut a file that it doesn't have. What the sender never had stays a gap."""
     file = ArchiveFile(manifests.file_name(3, 9), 3, 9, 6, 100, 7, 40, 50, is_damaged=True)
     offered = Manifest(0, "sender", 9, (file,), start_offset=1, gaps=((2, 3),))
-    made = incoming_archive.assemble(MemoryDisk(), offered, "receiver", 5)
+    made = incoming_archive.assemble(MemoryDisk(), offered, "receiver", 5, incoming_archive.LocalEvents(None))
     assert made.files == (incoming_archive.placeholder(3, 5, (40, 50), 5),)
     assert (made.start_offset, made.gaps, made.end_offset) == (1, ((2, 3),), 5)
     assert manifests.decode(manifests.encode(made)) == made

@@ -205,10 +205,10 @@ async def test_a_log_is_archived_before_a_snapshot_replaces_it(
     await cluster.start(name)
     await installed(cluster, name)
     manifest = manifest_of(cluster, name)
-    assert (manifest.start_offset, manifest.end_offset) == (0, committed)
+    assert (manifest.start_offset, manifest.gaps) == (0, ((committed, log_start(cluster, name)),))
     assert manifest.rows == 4 * (BATCH - 1)
-    assert log_start(cluster, name) > committed
-    assert any("its archive is left untouched" in report for report in cluster.reports)
+    assert manifest.end_offset == log_start(cluster, name) > committed
+    assert any(f"neither archive has offsets {committed} up to" in report for report in cluster.reports)
 
 
 async def test_an_archive_of_an_earlier_snapshot_is_removed(
@@ -226,7 +226,7 @@ async def test_an_archive_of_an_earlier_snapshot_is_removed(
     await installed(cluster, name)
     folder = archive_folder(cluster, name)
     assert not [file for file in folder.list() if file.startswith(manifests.INCOMING)]
-    assert manifest_of(cluster, name) == before
+    assert manifest_of(cluster, name) == manifests.extend_with_gap(before, log_start(cluster, name))
     assert not [report for report in cluster.reports if "is skipped" in report]
 
 

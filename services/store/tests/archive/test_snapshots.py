@@ -623,7 +623,7 @@ def test_files_of_an_interrupted_try_replace_no_sound_file() -> None:
         offered = Manifest(PARTITION, "x", file.end_offset, (file,))
         disk.create(incoming_archive.staged_name(file.name)).write(position % file.bytes, [bytes(length)])
         assert incoming_archive.plan_downloads(disk, offered, file.end_offset) == []
-        incoming_archive.assemble(disk, offered, "y", file.end_offset)
+        incoming_archive.assemble(disk, offered, "y", file.end_offset, incoming_archive.LocalEvents(None))
         incoming_archive.activate(disk, PARTITION, file.end_offset)
         assert incoming_archive.matches_checksum(disk, file.name, file)
 

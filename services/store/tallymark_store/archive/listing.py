@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import google_crc32c
-import pyarrow as pa
 from msgspec.structs import replace
 
-from tallymark_runtime.disk import Disk, DiskError
+from tallymark_runtime.disk import Disk, DiskError, FileMissingError
 from tallymark_store.archive import manifest as manifests
 from tallymark_store.archive.cut import row_groups
+from tallymark_store.archive.lazy_arrow import pa
 from tallymark_store.archive.manifest import ArchiveError, Manifest
 from tallymark_store.archive.parquet_files import offsets_metadata, open_file
 from tallymark_store.archive.retention import retention_rules
@@ -30,23 +30,34 @@ def intact_files(disk: Disk, old: Manifest, log_start: int, log_end: int) -> lis
     known = {file.local_name: file for file in old.files}
     files: list[ArchiveFile] = []
     for name in sorted(parsed, key=lambda name: (parsed[name][0] - parsed[name][1], -parsed[name][2], name)):
-        start, end, rewritten = parsed[name]
+        start, end, _ = parsed[name]
         if start >= log_start or end > log_end:
             continue
         if any(file.start_offset < end and file.end_offset > start for file in files):
             continue
-        try:
-            file = known.get(name) or _entry(disk, old.partition, name, start, end, rewritten)
-            for _ in row_groups(StoredFile(disk, old.partition, file).verified()):
-                pass  # each read verifies its blocks
-        except ArchiveError, FileDamagedError, pa.ArrowInvalid, OSError:
-            continue
-        except DiskError as error:
-            if not error.is_bad_sector:
-                raise
-            continue
-        files.append(file)
+        if (file := intact_file(disk, old.partition, name, known.get(name))) is not None:
+            files.append(file)
     return sorted(files, key=lambda file: file.start_offset)
+
+
+def intact_file(disk: Disk, number: int, name: str, known: ArchiveFile | None = None) -> ArchiveFile | None:
+    """Return a file's entry, or None unless it is an intact file of this partition's archive.
+
+    `known` is its entry in an earlier manifest. Raises DiskError.
+    """
+    if (parts := manifests.parse_file_name(name)) is None:
+        return None
+    try:
+        file = known or _entry(disk, number, name, *parts)
+        for _ in row_groups(StoredFile(disk, number, file).verified()):
+            pass  # each read verifies its blocks
+    except ArchiveError, FileDamagedError, FileMissingError, pa.ArrowInvalid, OSError:
+        return None
+    except DiskError as error:
+        if not error.is_bad_sector:
+            raise
+        return None
+    return file
 
 
 def _entry(disk: Disk, number: int, name: str, start: int, end: int, rewritten: int) -> ArchiveFile:
@@ -89,13 +100,14 @@ def ranges_without_events(manifest: Manifest) -> list[tuple[int, int]]:
     return manifests.subtract_ranges(manifest.covered_ranges(manifest.end_offset), in_files)
 
 
-def possibly_dropped(state: Partition, known: Sequence[Manifest], end_offset: int) -> tuple[Dropped, ...]:
+def possibly_dropped(
+    state: Partition, known: Sequence[Manifest], end_offset: int, now_ns: int
+) -> tuple[Dropped, ...]:
     """Return entries for all events below an offset that retention may have dropped.
 
-    They follow from the `known` earlier manifests, and from the metrics' present retention at the log's end.
+    They follow from the `known` earlier manifests, and from the metrics' present retention at `now_ns`.
     """
-    index, fold = state.index, state.fold
-    rules = retention_rules(fold.schemas, index.append_ns_before(index.log_end), fold.rules.horizons)
+    rules = retention_rules(state.fold.schemas, now_ns, state.fold.rules.horizons)
     found = [
         Dropped(rule.metric, uid, end_offset, 0, rule.cutoff_ns, 0, end_offset, rule.cutoff_ns)
         for uid, rule in rules.items()
