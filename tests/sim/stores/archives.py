@@ -37,7 +37,8 @@ def check_archive(
     """Check that a copy's archive has each accepted event below its end exactly once, and its log the later
     ones.
 
-    Only dropped events may be missing, as many and with such times as the manifest says.
+    Only dropped events may be missing, as many and with such times as the manifest says, and the events of
+    its gaps. `losses` checks the gaps.
 
     Args:
         process: a process at rest.
@@ -74,9 +75,11 @@ def check_archive(
             raise SimulationError(f"{where}: {file.name} has {len(rows)} rows, some may be out of its range")
         found += rows
     end = bisect.bisect_left(accepted, manifest.end_offset, key=lambda event: event.offset)
+    covered = manifest.covered_ranges(manifest.end_offset)
     expected = [
         (event.offset, event.account, event.metric, event.value, _OPERATIONS[event.operation])
         for event in accepted[:end]
+        if any(low <= event.offset < high for low, high in covered)
     ]
     times = {event.offset: event.time for event in accepted[:end] if event.time != TIME_ABSENT}
 

@@ -6,6 +6,8 @@ import contextlib
 from typing import Any
 
 from tallymark_store import startup
+from tallymark_store.archive import listing
+from tallymark_store.archive.archives import Archives
 from tallymark_store.engine.damage import Damage
 from tallymark_store.immutable_files import FileDamagedError
 from tallymark_store.partition.dedup import IdFile
@@ -46,6 +48,14 @@ def _rebuild_no_damaged_member() -> list[Patch]:
     return [(Replica, "rebuild_damaged_member", lambda *_: None)]
 
 
+def _discard_the_archive_at_once() -> list[Patch]:
+    return [(Archives, "_is_log_complete", lambda *_: True)]
+
+
+def _keep_only_listed_files() -> list[Patch]:
+    return [(listing, "intact_file", lambda *_: None)]
+
+
 def _options(*kinds: str, **more: Any) -> Options:
     plain = {"recycle": True, "spills": True, "retains": False, "remote": False, "renews": False}
     return Options(
@@ -54,6 +64,8 @@ def _options(*kinds: str, **more: Any) -> Options:
         | more
     )
 
+
+_LOSING = _options(nodes=3, loses=True, spills=False, chunks=60)
 
 ALL = [
     Mutation(
@@ -64,4 +76,6 @@ ALL = [
     Mutation(
         "rebuild_no_damaged_member", "DAMAGE-5", _options(DAMAGE_FILE, nodes=3), _rebuild_no_damaged_member
     ),
+    Mutation("discard_the_archive_at_once", "ARCHIVE-2", _LOSING, _discard_the_archive_at_once),
+    Mutation("keep_only_listed_files", "ARCHIVE-2", _LOSING, _keep_only_listed_files),
 ]

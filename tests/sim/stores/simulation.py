@@ -41,6 +41,7 @@ from .checkers import Checkers
 from .clients import Clients, Connection, Ledger, Part
 from .features import create_feature
 from .logbook import SEATS
+from .losses import Losses
 from .metrics import Metrics
 from .names import Names, short_hashes
 from .parts import Parts
@@ -53,6 +54,7 @@ DAY_NS = SECOND  # the retention of raw events, in runs with one
 RETAINED = ("m0", SEATS)  # metrics with a retention, in some runs
 REST_NS = 40 * SECOND  # the longest time until the cluster is at rest
 DAMAGE_FRACTION = 0.6  # the fraction of seeds that damage files, of those whose stores need files
+LOSS_FRACTION = 0.4  # the fraction of seeds that give up raw events, of those whose stores have an archive
 
 
 class Options(BaseOptions, kw_only=True):
@@ -74,6 +76,8 @@ class Options(BaseOptions, kw_only=True):
     histories: bool = False  # whether leaders begin new histories, as after restores
     renews: bool | None = None  # whether metrics are deleted and created again; None: drawn
     parts: bool | None = None  # whether a metric has parts; None: drawn
+    # Whether stores give up raw events; None: drawn, unless `kinds` are given; needs `recycle`.
+    loses: bool | None = None
 
 
 class Simulation(Members):
@@ -144,6 +148,12 @@ class Simulation(Members):
         if does_spill:
             interval_s = spill_rng.choice((0.2, 0.5, 1.5))
             config = msgspec.structs.replace(config, memory_bytes=1, checkpoint_interval_s=interval_s)
+        is_drawn = options.kinds is None and random.Random(seed ^ 0x1054).random() < LOSS_FRACTION
+        self._loses = does_recycle and (is_drawn if options.loses is None else options.loses)
+        if self._loses:  # only events that have left the log can be lost
+            config = msgspec.structs.replace(
+                config, wal=WalConfig(segment_bytes=4 * 1024), checkpoint_interval_s=0.2, archive_events=20
+            )
         for name in names:
             clock = SimClock(
                 self.world,
@@ -215,6 +225,7 @@ class Simulation(Members):
         self.subscribers = Subscribers(self, random.Random(rng.getrandbits(64)))
         self.names = Names(self, random.Random(seed ^ 0x4A3E))  # has its own generator, as above
         self.parts = Parts(self, random.Random(seed ^ 0x9A27))  # has its own generator, as above
+        self.losses = Losses(self, random.Random(seed ^ 0x1055))  # has its own generator, as above
         self.checkers.on_sample = self._sample
 
     # ------------------------------------------------------------ services for the parts
@@ -324,6 +335,7 @@ class Simulation(Members):
             + work_of(self.processes.values())
             + Counter(self.faults.counts)
             + self.faults.files.counts
+            + self.losses.counts
         )
 
     def _run(self) -> None:
@@ -338,6 +350,8 @@ class Simulation(Members):
             world.after(rng.randint(0, 200) * MILLISECOND, self.restart, process)
         mean_ms = rng.choice((200, 500, 1_200))
         self.faults.plan(options.safety_ns, (options.mean_ms or mean_ms) * MILLISECOND)
+        if self._loses:
+            self.losses.plan(options.safety_ns)
         for _ in range(options.chunks):
             world.at(rng.randint(300 * MILLISECOND, options.safety_ns), self.clients.send, rng.randrange(3))
         for _ in range(options.chunks // 4):
@@ -373,6 +387,7 @@ class Simulation(Members):
                 raise SimulationError(
                     f"LIVE-1: not at rest {REST_NS / 1e9} s after healing: {self._unrest()}"
                 )
+        self.losses.check()
         self.checkers.at_rest(list(self._copies()), salt=rng.getrandbits(62))
         self.alerts.at_rest(list(self._copies()))
         self.parts.at_rest(list(self._copies()))

@@ -77,3 +77,12 @@ def test_sim_new_histories() -> None:
     Every copy agrees, and no subscriber misses a record.
     """
     PROFILE.check(range(50_000, 50_002), Options(histories=True))
+
+
+@pytest.mark.long
+def test_sim_lost_raw_events() -> None:
+    """A store keeps the raw events that all others have given up, whichever part of it is damaged."""
+    options = Options(kinds=(), nodes=3, partitions=1, recycle=True, spills=False, chunks=60, loses=True)
+    happened = PROFILE.check(range(13_006, 13_011), options)
+    assert happened["files_given_up"]
+    assert all(happened[f"holder_with_damaged_{part}"] for part in ("log", "file", "manifest"))

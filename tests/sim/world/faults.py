@@ -284,7 +284,11 @@ class Faults:
 
     def _rot(self) -> object:
         process = self._process(up=self._rng.random() < 0.7)
-        if process is None or not self.may_damage(process):
+        return False if process is None else self.rot(process)
+
+    def rot(self, process: Process) -> object:
+        """Flip a bit in a store's log. Return False if that isn't possible now."""
+        if not self.may_damage(process):
             return False
         end: Position = process.recorded_end
         log = process.disk.at("wal")

@@ -260,6 +260,10 @@ class FileDamage:
             own == number and (not kinds or kind_of(name) in kinds) for own, name in self._ever_damaged
         )
 
+    def damaged_names(self, number: int) -> set[str]:
+        """Return the names of a partition's files that were ever damaged, on any store."""
+        return {name for own, name in self._ever_damaged if own == number}
+
     def may_be_rebuilt(self, number: int, member: Member) -> bool:
         """Return whether a member may have given up its vote for a damaged file, or may be about to."""
         store = self._s.processes[member.node_id].store
