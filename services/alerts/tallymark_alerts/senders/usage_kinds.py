@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import math
 from fractions import Fraction
+from itertools import accumulate
 from typing import Final
 
 from tallymark import AsyncClient, Totals, internal
 from tallymark.answers.corrections import change_of
-from tallymark_alerts.senders.ports import Used
+from tallymark_alerts.senders.ports import UsageSpan, Used
 from tallymark_alerts.senders.records import Sender
 from tallymark_alerts.senders.usage import TIMEOUT_S, ClusterUsage
 from tallymark_protocol.definitions.senders import reported_metric, withheld_metric
-from tallymark_protocol.errors import ErrorCode, UnavailableError
+from tallymark_protocol.errors import LOST_MONTH, ErrorCode, TallymarkError, UnavailableError
 from tallymark_protocol.messages import (
     AdjustmentLine,
     JoinTerm,
     Settlement,
 )
+from tallymark_protocol.periods.bill_periods import month_bounds, month_name, month_number
+from tallymark_protocol.periods.boundaries import DAY_NS, HOUR_NS
 from tallymark_protocol.periods.instants import Period
 from tallymark_protocol.periods.zones import TIME_END_NS
 from tallymark_protocol.rules.carriers import payable_of
 
 _READS_MAX: Final = 8  # of one account's overage, while its withheld part changes
+_TWO_HOURS_NS: Final = 2 * HOUR_NS  # longer than any hour, also one that a change of clocks has lengthened
 
 
 class OverageUsage(ClusterUsage):
@@ -126,7 +130,9 @@ def _grown(before: Fraction | int, totals: Totals) -> int:
 class AdjustmentUsage(ClusterUsage):
     """The usage reader for a sender of adjustments.
 
-    An adjustment that the sender has settled is usage of that moment (`runs.carriers`).
+    An adjustment that the sender has settled is usage of that moment (`runs.carriers`). A lost month may have
+    the only record of such a claim, however much later it was made. Its report would then look like one too
+    many, so an hour whose reports the remaining claims don't explain is refused like a damaged file.
     """
 
     def __init__(self, sender_id: str, sender: Sender, client: AsyncClient) -> None:
@@ -141,6 +147,68 @@ class AdjustmentUsage(ClusterUsage):
     async def take_corrections(self) -> int:
         """Return 0: the usage of this sender changes only by its own claims."""
         return 0
+
+    async def adjustments(self, *, only_open: bool) -> list[AdjustmentLine]:
+        """Leave an open adjustment to the next bill if only lost months would have its claim."""
+        found = await super().adjustments(only_open=only_open)
+        if not (only_open and found and await self._lost_months(None)):
+            return found
+        lost = {one: await self._lost_months(one) for one in sorted({one.change.account_id for one in found})}
+        return [
+            one
+            for one in found
+            if not {month_number(one.created_ns), month_number(one.change.end_ns - 1)}.issubset(
+                lost[one.change.account_id]
+            )
+        ]
+
+    async def totals(self, span: Period) -> dict[int, Used]:
+        """Also check the reports if the span is an hour, as when many accounts are read at once."""
+        found = await super().totals(span)
+        if span.end_ns - span.start_ns < _TWO_HOURS_NS:
+            for account_id, used in found.items():
+                await self._check_reports(account_id, UsageSpan(span, used.amount, used.events, used.logged))
+        return found
+
+    async def parts(self, account_id: int, span: Period, unit: str) -> list[UsageSpan]:
+        """Also check the reports of a day's hours. A single hour is only read again, or for its reports."""
+        found = await super().parts(account_id, span, unit)
+        if unit == "hour" and span.end_ns - span.start_ns >= _TWO_HOURS_NS:
+            for hour in found:
+                await self._check_reports(account_id, hour)
+        return found
+
+    async def _check_reports(self, account_id: int, hour: UsageSpan) -> None:
+        """Raise UnavailableError if an hour may have reports of claims that are lost."""
+        if not (hour.logged.amount and hour.due and (lost := await self._lost_months(account_id))):
+            return
+        # A billing period that ends within the hour has the claims before its end reported first.
+        claims = sorted(await self._settled(account_id, hour.span), key=lambda one: one.settled_ns)
+        if hour.logged.amount not in accumulate(map(payable_of, claims)):
+            raise UnavailableError(
+                f"account {account_id} has reports of adjustments that are lost with "
+                f"{', '.join(map(month_name, lost))}: these reports stand, and nothing more is reported for "
+                "their day",
+                code=ErrorCode.PARTITION_DAMAGED,
+            )
+
+    async def _lost_months(self, account_id: int | None) -> list[int]:
+        """Return the lost months that had settled adjustments. For all accounts, some may be left out."""
+        code, since_ns = reported_metric(self._sender.metric_code), 0
+        lost: list[int] = []
+        while True:
+            try:
+                await internal.adjustment_lines(
+                    self._client.adjustments, code, account_id, TIMEOUT_S, needed_since_ns=since_ns
+                )
+            except TallymarkError as error:
+                month = error.details.get(LOST_MONTH)
+                if not isinstance(month, int) or month in lost:
+                    raise
+                lost.append(month)
+                since_ns = month_bounds(month).end_ns + DAY_NS
+            else:
+                return lost
 
     async def _settled(self, account_id: int | None, span: Period) -> list[AdjustmentLine]:
         """Return the adjustments that the sender has settled within a span."""
