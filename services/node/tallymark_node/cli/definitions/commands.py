@@ -28,7 +28,7 @@ from tallymark_node.output import many, printable
 from tallymark_protocol.errors import InvalidRequestError, TallymarkError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 
     from tallymark import AsyncClient
     from tallymark_node.cli.catalog.what_if import Preview
@@ -286,7 +286,12 @@ def _next_step(path: Path) -> str:
     return f"; next: `tallymark dev --apply {path}`, or `tallymark apply` if a server is running"
 
 
-async def apply_at_start(client: AsyncClient, file: DefinitionsFile, say: Callable[[str], object]) -> None:
+async def apply_at_start(
+    client: AsyncClient,
+    file: DefinitionsFile,
+    say: Callable[[str], object],
+    before_changes: Callable[[], Awaitable[object]] | None = None,
+) -> None:
     """Apply a file as a server starts. Nobody is asked, so nothing that the file lacks is deleted."""
     from tallymark_node.cli.definitions.preview import check_accepted
     from tallymark_node.cli.definitions.server import find_changes, read_secrets
@@ -300,6 +305,8 @@ async def apply_at_start(client: AsyncClient, file: DefinitionsFile, say: Callab
         await check_accepted(client, steps, secrets, say)
     for line in (*_lines(changes, {}), *map(_warning, leaks)):
         say(line)
+    if steps and before_changes is not None:
+        await before_changes()
     await _make_all(client, file, steps, secrets)
     say(_outcome(file, steps))
 

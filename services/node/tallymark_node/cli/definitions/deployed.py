@@ -40,7 +40,8 @@ async def apply_once(
     identity = identity_of(asyncio.get_running_loop())
     async with internal.node_client([gateway], identity, str, timeout=OWN_CALL_TIMEOUT_S) as client:
         if applied is None or applied.value != digest:
-            await apply_at_start(client, file, report)
+            # If the server dies midway, a rollback to the earlier file must apply that file again.
+            await apply_at_start(client, file, report, lambda: coordinator.put(APPLIED_FILE, b""))
             await coordinator.put(APPLIED_FILE, digest)
         elif differences := await _differences(client, file):
             report(
