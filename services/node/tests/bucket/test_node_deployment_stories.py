@@ -29,6 +29,7 @@ from tallymark_alerts.senders.runs import reporter
 from tallymark_alerts.webhooks import owners
 from tallymark_node import production
 from tallymark_node.backup.continuous import copier, questions, service
+from tallymark_node.cli.definitions import deployed
 from tallymark_node.cli.definitions.deployed import apply_once
 from tallymark_node.cli.definitions.file import DefinitionsFile
 from tallymark_node.data_folder import outbox_folder
@@ -150,7 +151,8 @@ class Host:
 
     @contextlib.asynccontextmanager
     async def serving(self):
-        async with cut_off(next(self._folders), self.bucket, **self.settings) as (server, _):
+        self.folder = next(self._folders)
+        async with cut_off(self.folder, self.bucket, **self.settings) as (server, _):
             yield server
 
     @contextlib.asynccontextmanager
@@ -322,6 +324,27 @@ async def test_a_plan_changes_only_by_a_deployment_that_takes_the_bucket(host):
         assert (await newcomer(back, "initech"), await left(back), await back.total()) == (100, 40, 60)
 
 
+async def test_a_rollback_undoes_a_plan_that_a_killed_server_had_half_applied(host, monkeypatch):
+    """The new server is killed between its last change of a plan and its note that the file is applied."""
+    real, starts = deployed.apply_at_start, []
+
+    async def apply_and_die(*arguments):
+        starts.append(await real(*arguments))
+        if len(starts) == 2:
+            raise UnavailableError("killed")
+
+    async with host.deployed(applying(PLANS.format(100)), host.bucket):
+        pass
+    with monkeypatch.context() as patch:
+        patch.setattr(deployed, "apply_at_start", apply_and_die)
+        with pytest.raises(UnavailableError, match="killed"):
+            async with host.deployed(applying(PLANS.format(200)), host.bucket):
+                pass
+    async with host.deployed(applying(PLANS.format(100)), host.bucket) as back:
+        await back.client.subscribe("acme", "pro")
+        assert await left(back) == 100
+
+
 async def test_a_months_end_is_worked_off_once_while_deployments_fail(host):
     """Acme's April has 100 calls, less 30 of a crawler, plus 8 of a load. A patient asks to be erased."""
 
@@ -416,7 +439,7 @@ async def test_a_greedy_caller_holds_up_no_deployment_and_passes_no_limit(host):
 # ---------------------------------------------------------------- a lost month and a bucket
 
 
-async def lose_april(host):
+async def lose_april(host, *, serves_first=False):
     """Acme has used 300 of its 1,000 credits in April, and 200 in May. April's file is gone everywhere."""
     folder, pattern = host.root / "damaged", f"month-{APRIL}"
     host.settings |= {"partition_count": 1}
@@ -439,6 +462,10 @@ async def lose_april(host):
         file.unlink()
     (name,) = (name for name in host.bucket.objects if pattern in name)
     del host.bucket.objects[name]
+    if serves_first:
+        async with served(folder, host.bucket, **host.settings) as server:
+            await server.node._store.verifier.verify_all()
+            await take_full_backup(server)
     await repair(folder, "--accept-loss", status=1)
     return folder
 
@@ -469,10 +496,25 @@ async def test_a_server_with_a_lost_month_serves_stops_and_is_deployed_again(hos
         assert (await left(server), await server.total()) == (490, 510)
 
 
-async def test_an_accepted_loss_outlasts_a_stop_and_an_empty_disk(host):
-    folder = await lose_april(host)
+@pytest.mark.parametrize("serves_first", [False, True])
+async def test_an_accepted_loss_outlasts_a_stop_and_an_empty_disk(host, serves_first):
+    """With `serves_first`, the newest full backup knows that the file is missing, but not that it is lost."""
+    folder = await lose_april(host, serves_first=serves_first)
     async with served(folder, host.bucket, **host.settings) as server:
         assert await left(server) == 500
+    async with host.serving() as server:
+        await check_business_goes_on(server)
+
+
+async def test_a_loss_is_accepted_on_a_restored_disk_and_outlasts_that_disk(host, monkeypatch):
+    """The damaged disk is gone, so the operator accepts the loss on a folder that a start has restored."""
+    await lose_april(host)
+    monkeypatch.setattr(questions, "SILENCE_S", 0.2)
+    async with served(host.root / "restored", host.bucket, **host.settings) as server:
+        assert await left(server) == 500
+    await repair(host.root / "restored", "--accept-loss", status=1)
+    async with served(host.root / "restored", host.bucket, **host.settings) as server:
+        assert (await server.client.ingest(Event("acme", "calls", 1, april(9)))).rejected
     async with host.serving() as server:
         await check_business_goes_on(server)
 

@@ -50,6 +50,10 @@ class DamagedFiles:
             if name == archive_manifests.NAME or self._verifier.needed_file(partition, name) is not None
         }
 
+    def has_lost_files(self) -> bool:
+        """Return whether an operator has accepted the loss of a file."""
+        return any(file.is_lost for one in self._partitions.values() for file in one.fold.files())
+
     def unserved_partitions(self) -> list[int]:
         """Return the partitions that serve nothing because of damage."""
         return [

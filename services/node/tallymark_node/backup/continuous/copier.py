@@ -138,6 +138,11 @@ class Copier:
         return not self._feed.has(_offsets(self.contents))
 
     @property
+    def has_lost_files(self) -> bool:
+        """Whether an operator has accepted the loss of a file, which no increment records."""
+        return self._feed.damage.has_lost_files()
+
+    @property
     def behind_s(self) -> float:
         """The age of the oldest change that the bucket lacks; 0 if it has all."""
         return 0.0 if self._uncopied_s is None else self._loop.time() - self._uncopied_s

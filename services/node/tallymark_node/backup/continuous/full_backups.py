@@ -65,6 +65,7 @@ class FullBackups:
         self.upkeep = Upkeep(copier.writer.chain, keep_days, clock, rng)
         self.revision = 0
         self.is_wanted = False
+        self._may_lack_losses = copier.has_lost_files  # whether the base may be older than their acceptance
         self._failure = ""  # of the last full backup
         self._wake = asyncio.Event()
         self._rested_ns = 0  # in monotonic time
@@ -108,13 +109,15 @@ class FullBackups:
                     try:
                         if not self.upkeep.damage:
                             await self.upkeep.check_complete(newest)
-                        if not self.upkeep.damage:
+                        if not (self.upkeep.damage or self._may_lack_losses):
                             return ""
                         self._wake.set()
                     except (OSError, TallymarkError) as error:
                         problem = str(error)
                     await asyncio.sleep(_STOP_POLL_S)
-        return self.problem if self.upkeep.damage else f"its objects couldn't be checked: {problem}"
+        if self.upkeep.damage or self._may_lack_losses:
+            return self.problem or "a full backup must record an accepted loss"
+        return f"its objects couldn't be checked: {problem}"
 
     def _take_report(self) -> None:
         writer, contents = self._copier.writer, self._copier.contents
@@ -128,7 +131,7 @@ class FullBackups:
         try:
             backup = await self._copier.rebase(self._take, is_base_damaged=bool(self.upkeep.damage))
             self.upkeep.after_backup(backup)
-            self.revision, self.is_wanted = backup.revision, False
+            self.revision, self.is_wanted, self._may_lack_losses = backup.revision, False, False
         except Exception as error:
             self._failure = f"a full backup has failed: {error}"
             _log.warning("%s", self._failure, exc_info=not isinstance(error, TallymarkError | OSError))
@@ -158,6 +161,7 @@ class FullBackups:
             or contents.bytes_after_base >= BYTES_MAX * (1 if is_rested else _OVERDUE)
             or (contents.records_after_base >= RECORDS_MAX and age_ns >= RECORDS_AGE_NS_MIN and is_rested)
             or self.is_wanted
+            or self._may_lack_losses
             or (self.upkeep.lacks_files and not self.revision)  # a repair may have brought them back
             or age_ns >= AGE_NS_MAX
         )
