@@ -74,9 +74,7 @@ class ClusterOut(msgspec.Struct, frozen=True, kw_only=True):
     nodes: list[NodeOut]  # Empty if the gateway runs version 0.1.0.
     format: int | None  # The data's format: the lowest of any partition. Null if one isn't reported.
     backup: BackupOut | None  # Null without `backup_url`.
-    warnings: list[
-        str
-    ]  # A sentence for each limit of the cluster that is 80% used, and for a pause of Stripe.
+    warnings: list[str]  # A sentence for each limit that is 80% used, and for a pause of Stripe.
 
 
 def backup_out(info: BackupInfo | None) -> BackupOut | None:

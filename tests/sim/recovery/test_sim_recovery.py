@@ -12,7 +12,7 @@ from .simulation import PROFILE, Options
 
 @pytest.mark.ci
 def test_sim_a_short_history_with_recoveries() -> None:
-    assert PROFILE.check([0], Options(count=1, rounds=3, stores=1)).keys() >= {
+    assert PROFILE.check([1], Options(count=1, rounds=3, stores=1)).keys() >= {
         "put_back",
         "closings",
     }

@@ -32,7 +32,7 @@ from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.rations.new_values import NewValues
 from tallymark_store.partition.rations.restrictions import NOTHING, Refused, Restrictions
 from tallymark_store.partition.rations.value_room import ValueRoom
-from tallymark_store.partition.unadjusted_changes import ASSUMPTION, lost_months_needed
+from tallymark_store.partition.unreadable_months import ASSUMPTION, lost_months_needed
 
 _log = logging.getLogger(__name__)
 

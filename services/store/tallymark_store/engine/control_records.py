@@ -44,8 +44,8 @@ from tallymark_store.partition import judge
 from tallymark_store.partition.account_names import NamesChange, encode_names
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Control, FoldItem, Ints, Prepared
-from tallymark_store.partition.unadjusted_changes import ASSUMPTION
 from tallymark_store.partition.unreadable_events import check_changes_readable
+from tallymark_store.partition.unreadable_months import ASSUMPTION
 from tallymark_store.replication.driver import Replicating
 from tallymark_store.replication.membership import encode_members
 from tallymark_store.replication.ports import Membership

@@ -5,13 +5,14 @@ would have to be recounted, and its closed bill reviewed. That would cost the ac
 bills until the file is back, or its adjustments if the file is lost.
 
 `_Needs` is the rule. Events, voids, the rows of loads and grants meet it in `events_needing_months`. Whatever
-else has a time in the past passes `check_change`.
+else has a time in the past passes `check_change`. `lost_months_needed` names the accounts whose changes were
+logged before the damage was known.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -22,7 +23,7 @@ from tallymark_protocol.definitions.features import terms_of
 from tallymark_protocol.definitions.loads import is_part, part_prefix
 from tallymark_protocol.errors import REFUSED_CHANGE, InvalidRequestError, Reason
 from tallymark_protocol.periods.account_months import MARGIN_NS, MONTH_REACH_NS
-from tallymark_protocol.periods.bill_periods import bill_periods, month_bounds, month_spec
+from tallymark_protocol.periods.bill_periods import bill_periods, month_bounds, month_name, month_spec
 from tallymark_protocol.periods.boundaries import Period
 from tallymark_protocol.periods.instants import rfc3339
 from tallymark_protocol.periods.zones import TIME_END_NS
@@ -34,6 +35,12 @@ from tallymark_store.ledger.recount.ended_months import EndedMonths
 from tallymark_store.ledger.recount.shedding import readable_range
 from tallymark_store.partition.partition import Partition
 from tallymark_store.partition.prepared import Bytes, Ints, Unreadable
+
+ASSUMPTION: Final = (
+    "bills up to that month may lack adjustments, and later balances assume that nothing has changed before "
+    "its end. Compare the account's changes with its invoices"
+)
+_NAMED_MAX: Final = 20  # the server's log has all accounts
 
 
 def check_change(partition: Partition, since_ns: int, subject: str, accounts: Iterable[int] | None) -> None:
@@ -106,6 +113,18 @@ def events_needing_months(partition: Partition, payload: tuple[Bytes, Ints], slo
                     found[key] = Unreadable(np.zeros(len(times), np.bool_), need.error, is_rejected=rejects)
                 found[key].events[reached[is_rejected == rejects]] = True
     return [*found.values()]
+
+
+def lost_months_needed(partition: Partition, *, with_names: bool) -> list[str]:
+    """Return a sentence for each lost month that stored changes have needed."""
+    found, names = [], partition.judged.names
+    for month in sorted({file.month for file in partition.fold.month_records.files if file.is_lost}):
+        accounts = sorted(one for one, months in partition.fold.bills.unadjusted.items() if month in months)
+        named = sorted((with_names and names.name_of(one)) or str(one) for one in accounts[:_NAMED_MAX])
+        more = f" and {len(accounts) - _NAMED_MAX:,} more" if len(accounts) > _NAMED_MAX else ""
+        if accounts:
+            found.append(f"changes of {', '.join(named)}{more} needed the lost month {month_name(month)}")
+    return found
 
 
 class _Need(NamedTuple):
