@@ -187,7 +187,7 @@ async def test_overlapping_deployments_lose_nothing(new_host, callers, waits):
                     await old.wait_said("(refuses all calls)")
                     assert (await old.request("GET", "/readyz"))[0] == 503
                     await callers.wait_served()  # callers leave the old server by themselves
-                    await old.stop()
+                    assert await old.stop() == 0
                 else:
                     await new.wait_said("(waiting, because)")
                     await callers.wait_served()
@@ -275,8 +275,8 @@ async def test_twenty_failed_deployments_lose_nothing(new_host, callers, monkeyp
                 async with asyncio.timeout(BACK_S_MAX):
                     while not await has_failed(old):  # noqa: ASYNC110
                         await asyncio.sleep(0.5)
-                old.kill()
-                if rng.random() < 0.5:
+                assert await old.ended() != 0
+                if len(outages_s) % 2:
                     shutil.rmtree(old.data)
                 await old.start()
                 outages_s.append(round(time.perf_counter() - failed_s))

@@ -262,7 +262,8 @@ class Owners:
                 else:
                     await wait_event(self._changed, _POLL_S)
             except TallymarkError as error:
-                _log.warning("webhooks can't be claimed or released: %s", error)
+                if not self._shared.backup.refusal:  # the backup logs that once
+                    _log.warning("webhooks can't be claimed or released: %s", error)
                 await asyncio.sleep(_RETRY_S)
 
     async def _compare(self) -> None:

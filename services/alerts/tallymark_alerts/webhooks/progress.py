@@ -230,7 +230,10 @@ class ProgressWriter:
                 failures += 1
                 self._shared.counters.write_failures += 1
                 self.is_stuck = failures >= _STUCK_FAILURES
-                _log.warning("the progress of the webhook %s can't be written: %s", self._webhook_id, error)
+                if not self._shared.backup.refusal:  # the backup logs that once
+                    _log.warning(
+                        "the progress of the webhook %s can't be written: %s", self._webhook_id, error
+                    )
             else:
                 self.is_stuck = False
                 return result

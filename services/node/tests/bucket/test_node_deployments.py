@@ -19,6 +19,7 @@ from tallymark_node.backup.continuous import copier, increments, questions, serv
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.cli.definitions.deployed import apply_once
 from tallymark_node.cli.definitions.file import DefinitionsFile
+from tallymark_runtime.cluster.assignments import disk_version_key
 from tallymark_runtime.object_stores.targets import MemoryTarget
 
 from .backed_up_servers import ADMIN, Line, served, settings_of, until
@@ -204,6 +205,9 @@ async def test_a_start_that_cannot_restore_has_the_old_server_mend_the_bucket(tm
 async def test_a_replaced_server_ends_once_its_successor_is_silent(tmp_path, bucket, monkeypatch):
     async with cut_off(tmp_path / "old", bucket, backup_wait=True) as (old, _):
         await old.add(5)
+        # A busy store raises its disk's version, which no increment follows.
+        version = await old.node.coordinator.get(disk_version_key("node-1"))
+        await old.node.coordinator.put(version.key, version.value)
         async with cut_off(tmp_path / "new", bucket, backup_wait=True) as (new, _):
             await new.add(7)
             await wait_answered(bucket, 3)
@@ -282,7 +286,8 @@ async def test_a_server_asks_for_the_restart_that_repairs_its_folder(tmp_path, b
 
 
 @pytest.mark.parametrize(
-    "lost", [pytest.param("month-2025-01", marks=pytest.mark.ci), "backups/", "increment", "part", "cold"]
+    "lost",
+    [pytest.param("month-2025-01", marks=pytest.mark.ci), "backups/", "increment", "part", "cold", "bit"],
 )
 async def test_a_stop_stores_again_what_the_bucket_has_lost(tmp_path, bucket, monkeypatch, lost):
     async with served(tmp_path / "old", bucket, backup_wait=True) as old:
@@ -294,6 +299,8 @@ async def test_a_stop_stores_again_what_the_bucket_has_lost(tmp_path, bucket, mo
         await old.add(7)
         if lost == "cold":
             bucket.cold.add(name)
+        elif lost == "bit":
+            bucket.objects[name] = bucket.objects[name][::-1]
         elif lost == "increment":
             del bucket.objects[name]
         else:

@@ -139,7 +139,7 @@ class Checkpointer:
             # A leader without a quorum would wait in vain for its last records to be committed.
             and self._store.partitions[number].judged.end <= self._store.partitions[number].high_watermark
         ]
-        if not numbers:
+        if not numbers or self._store.is_refusing:  # a store that refuses would wait in vain too
             return
         try:
             async with asyncio.timeout(within_deadline(STOP_S)):

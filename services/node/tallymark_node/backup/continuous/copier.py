@@ -114,6 +114,7 @@ class Copier:
         self._contact_s = self._loop.time()  # the bucket was this writer's at that time
         self._keys = _copied_keys(coordinator.image())  # as the coordinator has written them
         self._revision = coordinator.revision
+        self._incarnation = coordinator.image().incarnation
         self._bucket_keys: dict[bytes, KeyValue] | None = None  # as the bucket has them; None: unknown
         self._full: tuple[Backup, int] | None = None  # a new full backup, and the increment before it
         self._taking: asyncio.Task[Backup] | None = None
@@ -412,6 +413,7 @@ class Copier:
                 size,
                 count,
                 part_count,
+                self._incarnation,
             ),
             has_all_keys=known is None,
             keys=tuple(encryption.seal(changed, secret, cluster_id)),

@@ -5,12 +5,10 @@ from __future__ import annotations
 from tallymark_node.backup.continuous import moments
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.folder_mark import FolderMark
-from tallymark_node.backup.continuous.increments import Contents, Increment, WriterState
+from tallymark_node.backup.continuous.increments import Increment, WriterState
 from tallymark_node.backup.layout import DamagedObjectError
 from tallymark_protocol.release import DATA_FORMAT
-from tallymark_runtime.cluster.assignments import disk_version_key
 from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value
-from tallymark_runtime.coordinator import KeyValue
 from tallymark_runtime.coordinator.state import Image
 from tallymark_runtime.disk import Disk
 from tallymark_store import cluster_id_file
@@ -49,24 +47,16 @@ async def has_only_waited(chain: Chain, newest: Increment, mark: FolderMark, ima
     if last is newest or last.contents is None or not mark.contains(last):
         return False  # an old copy
     # A later start on the folder may have served without the bucket.
-    is_last_start = last.number == last.claim or not has_started_after(image, last.contents)
+    is_last_start = last.number == last.claim or (
+        image is not None and image.incarnation == last.contents.incarnation
+    )
     return last.state is not WriterState.AHEAD and is_last_start
 
 
 def cluster_in(image: Image | None) -> Cluster | None:
     """Return the cluster of a coordinator's state."""
-    item = _item_in(image, CLUSTER)
+    item = next((item for item in (image.items if image else ()) if item.key == CLUSTER), None)
     return None if item is None else decode_value(Cluster, item)
-
-
-def has_started_after(image: Image | None, contents: Contents) -> bool:
-    """Return whether a coordinator's state shows a start of its store after a state of the bucket."""
-    version = _item_in(image, disk_version_key(contents.node_id))
-    return version is not None and version.mod_revision > contents.revision
-
-
-def _item_in(image: Image | None, key: bytes) -> KeyValue | None:
-    return next((item for item in (image.items if image else ()) if item.key == key), None)
 
 
 def has_earlier_format(store: Disk) -> bool:

@@ -20,21 +20,15 @@ from typing import Final
 
 from tallymark_node.backup.continuous.chain import Chain
 from tallymark_node.backup.continuous.directory import DataDirectory
-from tallymark_node.backup.continuous.folder_history import has_started_after
 from tallymark_node.backup.continuous.folder_mark import FolderMark
 from tallymark_node.backup.continuous.increments import Contents, Increment, WriterState
 from tallymark_node.backup.continuous.mender import NOTE
 from tallymark_node.backup.continuous.repair_source import RepairSource
-from tallymark_node.backup.continuous.start import (
-    CONTACT_S,
-    VARIABLE,
-    Options,
-    check_secret,
-    time_of,
-)
+from tallymark_node.backup.continuous.start import CONTACT_S, VARIABLE, Options, check_secret, time_of
 from tallymark_node.backup.layout import DamagedObjectError
 from tallymark_node.data_folder import check_formats, check_not_restoring, store_folder
 from tallymark_protocol.errors import InvalidRequestError, UnavailableError
+from tallymark_runtime.cluster.assignments import disk_version_key
 from tallymark_runtime.cluster.records import CLUSTER, Cluster, decode_value
 from tallymark_runtime.coordinator.local import DamagedStateError, read_image
 from tallymark_runtime.coordinator.state import Image
@@ -108,9 +102,11 @@ class FolderRepair:
             self._report("warning: the file store/BACKUP was damaged, and is written again")
         if state_damage or found.log_damage:
             # The store may have served without the bucket. Its start shows in the log and at the coordinator.
+            version = items.get(disk_version_key(contents.node_id))
+            is_reopened = image is not None and image.incarnation != contents.incarnation
             may_have_run = (
                 found.has_later_epoch
-                or has_started_after(image, contents)
+                or (is_reopened and version is not None and version.mod_revision > contents.revision)
                 or bool(state_damage and found.log_damage)
             )
             is_copied = mark.contains(newest) and newest.state is not WriterState.AHEAD and not may_have_run

@@ -64,9 +64,8 @@ class Contents(msgspec.Struct, frozen=True):
     base: Base
     bytes_after_base: _Count  # of the records and keys since the increment that first named `base`
     records_after_base: _Count = 0
-    part_count: _Count = (
-        0  # of all increments so far, so that a missing part is noticed without its increment
-    )
+    part_count: _Count = 0  # of all increments so far, so that a listing shows a missing part
+    incarnation: _Count = 0  # the coordinator's, which rises with each start on the writer's folder
 
 
 class Records(msgspec.Struct, frozen=True, array_like=True):

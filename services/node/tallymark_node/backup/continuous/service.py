@@ -236,6 +236,9 @@ async def opened(
         try:
             yield backup
         except ReplacedError as error:  # the store and the coordinator are closed by now
+            if settings.backup_wait and is_stopping():
+                report("stopped: another server has taken over, with all that this server has acknowledged")
+                return
             report(f"warning: {error.message}: saving the later events, as any start on this folder does")
             advice = await directory.save_for_successor()
             raise UnavailableError(f"{error.message}. {advice}", retriable=False) from None

@@ -2,7 +2,7 @@
 
     every look    reads the manifest and the new increments, and lists one folder of the objects
     once a day    deletes; lists all objects of the manifest, and reads a seventh of them
-    at the stop   lists all objects of the manifest, and the increments
+    at the stop   lists all objects of the manifest, and the increments; reads the newest increments
 
 The object `upkeep.json` says what was done when, so a restart neither repeats nor postpones the work.
 """
@@ -42,6 +42,7 @@ _OBJECTS_MIN: Final = 32
 _OBJECTS_MAX: Final = 400
 _EXPIRIES_MAX: Final = 6  # attempts on one day
 _NOTE_BYTES: Final = 256 * MIB  # are read between two notes of the progress
+_STOP_READS_MAX: Final = 200  # of the increments that no look has read yet: a stop has only seconds
 _READS_MAX: Final = 2  # increments at a time: the server has other work
 
 
@@ -126,6 +127,10 @@ class Upkeep:
         with self._noting_damage():
             await self._check_listed(sorted((await self._load(newest)).objects))
             await self._check_increments_listed(newest.increment)
+            if (contents := newest.increment.contents) is not None:
+                last = newest.increment.number
+                first = max(contents.base.after, self._record.last_increment, last - _STOP_READS_MAX) + 1
+                await requests.for_each(self._chain.read, range(first, last + 1))
 
     # ------------------------------------------------------------ looks
 
