@@ -1,4 +1,4 @@
-"""The screens of a separate copy show its pauses, and end them."""
+"""The screens of a separate copy show its pauses, and end that of a webhook."""
 
 import asyncio
 
@@ -22,7 +22,7 @@ async def command(*words):
     assert result.exit_code == 0, result.output
 
 
-async def test_a_webhook_and_a_sender_are_resumed(tmp_path):
+async def test_the_pauses_are_shown_and_a_webhook_is_resumed(tmp_path):
     def running(name):
         folder = str(tmp_path / name)
         return dev.running(
@@ -48,11 +48,4 @@ async def test_a_webhook_and_a_sender_are_resumed(tmp_path):
         assert not (await client.webhooks.get(webhook.id)).paused
 
         assert "separate copy" in await page.go(f"http://{node.api_address}/#/senders/{sender.id}")
-        await page.click("Resume with a start")
-        await page.fill("start", "2027-03-10T11:30")
-        await page.click("Resume the sender")
-        await page.click("Yes, resume the sender")
-        await page.text_with("It is done")
-        resumed = await client.senders.get(sender.id)
-        assert (resumed.paused, resumed.start.isoformat()) == ("", "2027-03-10T11:00:00+00:00")
         assert page.errors == []

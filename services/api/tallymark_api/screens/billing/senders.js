@@ -53,12 +53,6 @@ const newSender = (codes) => asking([
   };
 });
 
-/** Returns the form that resumes a sender after a restore, which needs a start. */
-const resumption = (path, url) => asking([["start", "Skip usage before (UTC)", { type: "datetime-local", required: true }]], "Resume the sender", ({ start }) => ({
-  says: `Usage is reported to ${url}, from the hour of ${start.replace("T", " ")} UTC on. Earlier usage that isn't reported yet is skipped.`,
-  work: () => changing("POST", `${path}/resume`, { start: `${start}:00Z` }),
-}));
-
 /** All senders, and how far each of them is. */
 export async function senders() {
   const list = async () => {
@@ -88,7 +82,6 @@ export async function sender([id]) {
     return [
       h("p", { class: "row" }, h("span", { class: found.paused ? "bad" : undefined }, state(found)),
         found.paused ? act("Resume", () => change("/resume", {})) : act("Pause", () => change("/pause")),
-        found.paused && opening("Resume with a start", () => resumption(path, url)),
         found.checked_at && h("span", { class: "soft" }, "as of ", moment(found.checked_at, time(found.checked_at, "UTC")))),
       found.kind === "stripe" && h("p", { class: "row" }, found.late === "next_invoice"
         ? ["Late usage goes on the next invoice.", sure("Only list it", () => change("/update", { late: "list" }))]
