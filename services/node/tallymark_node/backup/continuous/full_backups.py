@@ -107,17 +107,21 @@ class FullBackups:
             async with asyncio.timeout(timeout_s):
                 while await self._copier.wait_copied() and (newest := self._newest()):
                     try:
-                        if not self.upkeep.damage:
+                        if not self._needs_new_base:
                             await self.upkeep.check_complete(newest)
-                        if not (self.upkeep.damage or self._may_lack_losses):
+                        if not self._needs_new_base:
                             return ""
                         self._wake.set()
                     except (OSError, TallymarkError) as error:
                         problem = str(error)
                     await asyncio.sleep(_STOP_POLL_S)
-        if self.upkeep.damage or self._may_lack_losses:
+        if self._needs_new_base:
             return self.problem or "a full backup must record an accepted loss"
         return f"its objects couldn't be checked: {problem}"
+
+    @property
+    def _needs_new_base(self) -> bool:
+        return bool(self.upkeep.damage) or self._may_lack_losses
 
     def _take_report(self) -> None:
         writer, contents = self._copier.writer, self._copier.contents
@@ -155,13 +159,13 @@ class FullBackups:
         age_ns = abs(self._clock.now_ns() - contents.base.taken_ns)
         return (
             self._copier.has_gap
-            or bool(self.upkeep.damage or self._failure)
+            or self._needs_new_base
+            or bool(self._failure)
             or contents.base.data_format < DATA_FORMAT
             or newest.number - contents.base.after >= INCREMENTS_MAX
             or contents.bytes_after_base >= BYTES_MAX * (1 if is_rested else _OVERDUE)
             or (contents.records_after_base >= RECORDS_MAX and age_ns >= RECORDS_AGE_NS_MIN and is_rested)
             or self.is_wanted
-            or self._may_lack_losses
             or (self.upkeep.lacks_files and not self.revision)  # a repair may have brought them back
             or age_ns >= AGE_NS_MAX
         )
