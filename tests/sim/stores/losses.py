@@ -41,7 +41,7 @@ class Losses:
         self._s = simulation
         self._rng = rng
         self._given_up = defaultdict[int, list[Range]](list)  # by partition, at any store
-        # By disk and partition: the offsets of the files at the last look. A wiped store has another disk.
+        # By disk and partition: the offsets of the files at the last check. A wiped store has another disk.
         self._held: dict[tuple[MemoryDisk, int], list[Range]] = {}
 
     def plan(self, end_ns: int) -> None:
@@ -119,7 +119,7 @@ class Losses:
         self._s.world.after(_POLL_NS, self._poll)
 
     def check(self) -> None:
-        """Compare each archive with the files that its store had at the last look. Raises SimulationError."""
+        """Compare each archive with its store's files at the last check. Raises SimulationError."""
         for process in self._s.processes.values():
             for number in range(self._s.partition_count):
                 self._check(process, number)

@@ -27,8 +27,8 @@ QUESTION: Final = "question"
 ANSWER: Final = "answer"
 LACKING: Final = "lacking.json"
 SILENCE_S: Final = 60.0  # after this time without a sign of life, the writer counts as dead
-ASK_S: Final = 10.0  # between two questions, and between a writer's looks for one
-_AHEAD_LOOKS: Final = 3  # a writer that no server replaces unasked makes only one look in so many
+ASK_S: Final = 10.0  # between two questions, and between a writer's polls for one
+_AHEAD_LOOKS: Final = 3  # a writer that no server replaces unasked skips all but one of so many polls
 _QUESTION_BYTES: Final = 16
 _LACKING_MAX: Final = 10_000
 
@@ -81,7 +81,7 @@ class Answerer:
         if writer is None or writer.newest is None or writer.has_ended:
             return
         if writer.newest.state is not WriterState.AHEAD or self._looks % _AHEAD_LOOKS == 0:
-            with contextlib.suppress(OSError, TallymarkError):  # the next look repeats it
+            with contextlib.suppress(OSError, TallymarkError):  # the next poll tries again
                 await self._answer(writer)
 
     async def _answer(self, writer: Writer) -> None:
